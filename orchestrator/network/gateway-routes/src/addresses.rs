@@ -3,23 +3,21 @@
 //!
 //! Such a Service is in `kube-system`, has the label [`SERVES`] and has no selector. Its endpoints are the Ready nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use podium_types::gateway::CONTROLLER;
-use podium_types::k8s::api::core::v1::{
-    LoadBalancerIngress, NodeAddress, NodeCondition, ServicePort, ServiceSpec,
-};
-use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources::{ENDPOINT_SLICES, NODES, SERVICES};
 use podium_types::object::{self, list_at};
 use podium_types::{ObjectKey, Step, namespace};
+use podium_views::{
+    Address, Conditions, Endpoint, EndpointSlice, PortRef, ServicePort, ServiceSpec, ServiceStatus,
+};
 use serde_json::{Value, json};
 
 use crate::Cluster;
 use crate::decode::decode_built_in;
-use crate::endpoints::{Endpoint, EndpointSlice};
 
 const SERVES: &str = "gateway.podium.dev/serves";
 /// Maximum number of addresses in a Gateway's status.
@@ -37,18 +35,15 @@ pub(crate) enum Network {
 /// A Ready node.
 pub(crate) struct Node {
     name: String,
-    addresses: Vec<NodeAddress>,
+    addresses: Vec<Address>,
     pod_cidrs: Vec<String>,
 }
 
 impl Node {
     /// Returns `None` unless the node is Ready.
     fn decode_if_ready(node: &Value) -> Option<Self> {
-        let conditions: Vec<NodeCondition> = decode_built_in(node, &["status", "conditions"]);
-        let is_ready = conditions
-            .iter()
-            .any(|condition| condition.type_ == "Ready" && condition.status == "True");
-        is_ready.then(|| Self {
+        let conditions: Conditions = decode_built_in(node, &["status", "conditions"]);
+        conditions.ready().is_true().then(|| Self {
             name: object::name(node).to_owned(),
             addresses: decode_built_in(node, &["status", "addresses"]),
             pod_cidrs: decode_built_in(node, &["spec", "podCIDRs"]),
@@ -58,7 +53,7 @@ impl Node {
     fn list_addresses(&self, address_type: &str) -> impl Iterator<Item = &String> {
         self.addresses
             .iter()
-            .filter(move |entry| entry.type_ == address_type)
+            .filter(move |entry| entry.r#type == address_type)
             .map(|entry| &entry.address)
     }
 
@@ -80,22 +75,23 @@ impl Node {
 pub(crate) struct Service {
     pub(crate) object: Value,
     pub(crate) spec: ServiceSpec,
+    pub(crate) status: ServiceStatus,
 }
 
 impl Service {
     pub(crate) fn decode(object: Value) -> Self {
-        Self { spec: decode_built_in(&object, &["spec"]), object }
+        let spec = decode_built_in(&object, &["spec"]);
+        let status = decode_built_in(&object, &["status"]);
+        Self { object, spec, status }
     }
 
     /// Returns the IP addresses or hostnames of the Service's load balancer.
     pub(crate) fn list_load_balancer_addresses(&self) -> Vec<String> {
-        let entries: Vec<LoadBalancerIngress> =
-            decode_built_in(&self.object, &["status", "loadBalancer", "ingress"]);
-        entries
-            .into_iter()
-            .filter_map(|entry| entry.ip.or(entry.hostname))
-            .take(ADDRESSES_MAX)
-            .collect()
+        let entries = self.status.load_balancer.ingress.iter();
+        let addresses = entries.filter_map(|entry| {
+            [&entry.ip, &entry.hostname].into_iter().find(|text| !text.is_empty())
+        });
+        addresses.take(ADDRESSES_MAX).cloned().collect()
     }
 }
 
@@ -131,7 +127,7 @@ pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> 
     services.retain(|service| object::label(service, SERVES) == Some("true"));
     let mut published = Vec::new();
     for service in services.into_iter().map(Service::decode) {
-        if service.spec.selector.as_ref().is_none_or(BTreeMap::is_empty) {
+        if service.spec.selector.is_empty() {
             plan_slices(cluster, &service, &nodes, Network::Machines, steps);
             published.extend(service.list_load_balancer_addresses());
         }
@@ -159,7 +155,7 @@ pub(crate) fn plan_slices(
     network: Network,
     steps: &mut Vec<Step>,
 ) {
-    for family in service.spec.ip_families.iter().flatten() {
+    for family in &service.spec.ip_families {
         let slice = build_slice(service, family, nodes, network);
         steps.extend(write_slice(cluster, slice));
     }
@@ -177,7 +173,7 @@ fn build_slice(service: &Service, family: &str, nodes: &[Node], network: Network
         },
         "addressType": family,
         "endpoints": endpoints.take(ENDPOINTS_MAX).collect::<Vec<_>>(),
-        "ports": service.spec.ports.iter().flatten().map(build_slice_port).collect::<Vec<_>>(),
+        "ports": service.spec.ports.iter().map(build_slice_port).collect::<Vec<_>>(),
     })
 }
 
@@ -188,9 +184,8 @@ fn build_endpoint(node: &Node, family: &str, network: Network) -> Option<Value> 
 }
 
 fn build_slice_port(port: &ServicePort) -> Value {
-    let number =
-        if let Some(IntOrString::Int(target)) = port.target_port { target } else { port.port };
-    json!({"name": port.name.as_deref().unwrap_or_default(), "port": number, "protocol": port.protocol})
+    let number = if let PortRef::Number(target) = port.target_port { target } else { port.port };
+    json!({"name": port.name, "port": number, "protocol": port.protocol_or_tcp()})
 }
 
 /// Returns the API write that creates or updates an EndpointSlice, unless it is current.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use podium_gateway_table::{Backend, BackendTls, is_ca_bundle};
 use podium_types::gateway::{BACKEND_TLS_POLICIES, CA_KEY, ca_config_map, target};
 use podium_types::{ObjectKey, object};
-use serde::Deserialize;
+use podium_views::gateway::{BackendValidation, SubjectAltName};
 use serde_json::Value;
 
 use crate::builder::{RouteProblem, TableBuilder, read_data};
@@ -34,27 +34,6 @@ pub(crate) struct Policy {
     pub(crate) settings: Option<Result<usize, RouteProblem>>,
     /// The first CA reference that could not be resolved.
     pub(crate) unresolved: Option<RouteProblem>,
-}
-
-/// A policy's `spec.validation`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Validation {
-    hostname: String,
-    #[serde(rename = "caCertificateRefs")]
-    ca_certificate_refs: Vec<Value>,
-    #[serde(rename = "wellKnownCACertificates")]
-    well_known_ca_certificates: String,
-    subject_alt_names: Vec<SubjectAltName>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct SubjectAltName {
-    #[serde(rename = "type")]
-    type_: String,
-    hostname: Option<String>,
-    uri: Option<String>,
 }
 
 impl Policies {
@@ -135,7 +114,7 @@ impl TableBuilder<'_> {
 impl Policy {
     /// Builds the policy's TLS settings, and records the first CA reference that cannot be resolved.
     fn resolve(&mut self, cluster: &dyn Cluster) -> Result<BackendTls, RouteProblem> {
-        let validation: Validation = decode_field(&self.object, &["spec", "validation"])
+        let validation: BackendValidation = decode_field(&self.object, &["spec", "validation"])
             .map_err(|problem| RouteProblem::new("Invalid", problem.message))?;
         let references = validation.ca_certificate_refs.as_slice();
         let mut bundles = Vec::new();
@@ -174,7 +153,7 @@ impl Policy {
 
 fn read_subject_alt_name(entry: SubjectAltName) -> Result<String, RouteProblem> {
     let (field, name) =
-        if entry.type_ == "URI" { ("uri", entry.uri) } else { ("hostname", entry.hostname) };
+        if entry.r#type == "URI" { ("uri", entry.uri) } else { ("hostname", entry.hostname) };
     name.ok_or_else(|| {
         RouteProblem::new(
             "Invalid",

@@ -7,11 +7,10 @@ use base64::engine::general_purpose::STANDARD;
 use podium_gateway_table::{Action, Backend, Certificate, Condition, Rule, Table};
 use podium_types::custom_dns::CustomDns;
 use podium_types::gateway::{GatewayScope, SECRET_TYPE, SETTINGS};
-use podium_types::k8s::api::core::v1 as core;
-use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources::CONFIG_MAPS;
 use podium_types::object::{self, str_at};
 use podium_types::{GroupResource, ObjectKey};
+use podium_views::{self as views, PortRef};
 use serde_json::Value;
 
 use crate::access::AccessRules;
@@ -69,7 +68,7 @@ pub(crate) struct ServiceSummary {
     pub(crate) uid: String,
     /// Set if the Service has the type ExternalName.
     pub(crate) external_name: Option<String>,
-    ports: Vec<core::ServicePort>,
+    ports: Vec<views::ServicePort>,
     /// Traefik's annotations, by lower-case name without the prefix.
     traefik: BTreeMap<String, String>,
 }
@@ -83,17 +82,16 @@ impl ServiceSummary {
             Some((name, format!("{:.256}", value.trim())))
         });
         let traefik = traefik.take(ANNOTATIONS_MAX).collect();
-        let spec: core::ServiceSpec = decode_built_in(service, &["spec"]);
-        let is_external = spec.type_.as_deref() == Some("ExternalName");
-        let external_name = is_external.then(|| spec.external_name.unwrap_or_default());
-        let ports = spec.ports.unwrap_or_default();
+        let spec: views::ServiceSpec = decode_built_in(service, &["spec"]);
+        let is_external = spec.r#type == "ExternalName";
+        let external_name = is_external.then_some(spec.external_name);
+        let ports = spec.ports;
         Self { uid: object::uid(service).to_owned(), external_name, ports, traefik }
     }
 
     /// Whether the port with this name has the `appProtocol` of HTTP over TLS.
     pub(crate) fn expects_tls(&self, port_name: &str) -> bool {
-        let port =
-            self.ports.iter().find(|port| port.name.as_deref().unwrap_or_default() == port_name);
+        let port = self.ports.iter().find(|port| port.name == port_name);
         let protocol = port.and_then(|port| port.app_protocol.as_deref()).unwrap_or_default();
         ["https", "kubernetes.io/wss"].iter().any(|name| protocol.eq_ignore_ascii_case(name))
     }
@@ -116,18 +114,18 @@ impl PortReference<'_> {
         number.map_or(Self::Missing, Self::Number)
     }
 
-    fn names_port(self, port: &core::ServicePort) -> bool {
+    fn names_port(self, port: &views::ServicePort) -> bool {
         match self {
-            Self::Number(number) => number == port.port,
-            Self::Name(name) => port.name.as_deref() == Some(name),
+            Self::Number(number) => number == i32::from(port.port),
+            Self::Name(name) => port.name == name,
             Self::Missing => false,
         }
     }
 
-    fn names_target_port(self, port: &core::ServicePort) -> bool {
+    fn names_target_port(self, port: &views::ServicePort) -> bool {
         match (self, &port.target_port) {
-            (Self::Number(number), Some(IntOrString::Int(target))) => number == *target,
-            (Self::Name(name), Some(IntOrString::String(target))) => name == target,
+            (Self::Number(number), PortRef::Number(target)) => number == i32::from(*target),
+            (Self::Name(name), PortRef::Name(target)) => name == target,
             _ => false,
         }
     }
@@ -269,17 +267,17 @@ impl<'a> TableBuilder<'a> {
         let Some(host) = service.external_name.clone() else {
             // ingress-nginx also accepts a target port.
             let by_target = service.ports.iter().find(|listed| port.names_target_port(listed));
-            let by_target = by_target.map(|listed| PortReference::Number(listed.port));
+            let by_target = by_target.map(|listed| PortReference::Number(listed.port.into()));
             return self
                 .pod_backend(key, port, "TCP")
                 .or_else(|problem| self.pod_backend(key, by_target.ok_or(problem)?, "TCP"));
         };
         let listed = service.ports.iter().find(|listed| port.names_port(listed));
         let number = match (listed, port) {
-            (Some(core::ServicePort { target_port: Some(IntOrString::Int(target)), .. }), _) => {
-                Some(*target)
+            (Some(views::ServicePort { target_port: PortRef::Number(target), .. }), _) => {
+                Some(i32::from(*target))
             }
-            (Some(listed), _) => Some(listed.port),
+            (Some(listed), _) => Some(listed.port.into()),
             (None, PortReference::Number(number)) => Some(number),
             (None, PortReference::Name(_) | PortReference::Missing) => None,
         };
@@ -306,17 +304,14 @@ impl<'a> TableBuilder<'a> {
         if service.external_name.is_some() {
             return Err(backend_not_found(key, "has type ExternalName, which has no endpoints"));
         }
-        let mut ports = service
-            .ports
-            .iter()
-            .filter(|listed| listed.protocol.as_deref().unwrap_or("TCP") == transport);
+        let mut ports = service.ports.iter().filter(|listed| listed.protocol_or_tcp() == transport);
         let Some(listed) = ports.find(|listed| port.names_port(listed)) else {
             return Err(backend_not_found(key, format_args!("has no {transport} port {port}")));
         };
         let is_http2 =
             matches!(listed.app_protocol.as_deref(), Some("kubernetes.io/h2c" | "h2c" | "grpc"));
         let name = format!("{}/{}:{}/{transport}", key.namespace, key.name, listed.port);
-        let port = listed.name.clone().unwrap_or_default();
+        let port = listed.name.clone();
         self.backends.insert(name.clone(), ServicePort { service: key.clone(), port });
         Ok(Backend { name, is_http2, tls: None })
     }

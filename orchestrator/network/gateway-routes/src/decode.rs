@@ -1,54 +1,32 @@
-//! Decodes parts of JSON objects into structs. Unknown fields are ignored, and null counts as absent.
+//! Decodes parts of objects as views, and says what a field of another type means for a route.
 
-use podium_types::object;
-use serde::de::DeserializeOwned;
+use podium_views::{Decode, decode_at};
 use serde_json::Value;
 
 use crate::builder::{RouteProblem, truncate_message};
 
 /// Decodes the field at `path` of a Gateway API object. It can have the wrong type if a user has replaced the CRD.
-pub(crate) fn decode_field<T: DeserializeOwned + Default>(
+pub(crate) fn decode_field<T: Decode + Default>(
     object: &Value,
     path: &[&str],
 ) -> Result<T, RouteProblem> {
-    let field = object::at(object, path);
-    if field.is_null() {
-        return Ok(T::default());
-    }
-    T::deserialize(field).or_else(|_| T::deserialize(&remove_nulls(field))).map_err(|error| {
-        RouteProblem::new(
-            "UnsupportedValue",
-            truncate_message(&format!("{}: {error}", path.join("."))),
-        )
+    decode_at(object, path).map_err(|error| {
+        RouteProblem::new("UnsupportedValue", truncate_message(&error.to_string()))
     })
 }
 
-/// Decodes the field at `path` of an object of a built-in kind. The API server has checked its types, so the default is
-/// used only if it is absent.
-pub(crate) fn decode_built_in<T: DeserializeOwned + Default>(object: &Value, path: &[&str]) -> T {
-    decode_field(object, path).unwrap_or_default()
-}
-
-fn remove_nulls(value: &Value) -> Value {
-    match value {
-        Value::Object(fields) => fields
-            .iter()
-            .filter(|(_, field)| !field.is_null())
-            .map(|(name, field)| (name.clone(), remove_nulls(field)))
-            .collect(),
-        Value::Array(items) => {
-            items.iter().filter(|item| !item.is_null()).map(remove_nulls).collect()
-        }
-        _ => value.clone(),
-    }
+/// Decodes the field at `path` of an object of a built-in kind, whose types the API server has checked. If a part does
+/// not fit, all of it is left out: a rule without its host would match every request.
+pub(crate) fn decode_built_in<T: Decode + Default>(object: &Value, path: &[&str]) -> T {
+    decode_at(object, path).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
+    use podium_views::gateway::GatewaySpec;
     use serde_json::json;
 
     use super::*;
-    use crate::gateway::spec::GatewaySpec;
 
     #[test]
     fn null_and_unknown_fields_are_tolerated_and_wrong_types_are_reported() {
@@ -59,6 +37,6 @@ mod tests {
         assert_eq!(spec.listeners.iter().map(|listener| listener.port).collect::<Vec<_>>(), [80]);
         assert!(decode(Value::Null).unwrap().listeners.is_empty());
         let problem = decode(json!({"listeners": [{"port": "http"}]})).unwrap_err();
-        assert!(problem.message.starts_with("spec: invalid type"), "{problem}");
+        assert!(problem.message.starts_with("spec.listeners[0].port: invalid type"), "{problem}");
     }
 }

@@ -13,11 +13,10 @@ use std::ops::RangeInclusive;
 
 use podium_types::gateway::address::{to_service_name, to_uid_service_name};
 use podium_types::gateway::class::{self, CREATED_FOR, CREATED_FOR_CLASS, UNUSED_SINCE};
-use podium_types::k8s::api::core::v1::ServicePort;
-use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources::{ADDRESS_POOLS, SERVICES};
 use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, AddressPool};
 use podium_types::{ObjectKey, namespace, object};
+use podium_views::{PortRef, ServicePort};
 use serde_json::Value;
 
 use self::request::ServiceRequest;
@@ -94,7 +93,7 @@ impl Services {
         let name = found.as_ref().map_or(new_name, |service| object::name(service).to_owned());
         let key = ObjectKey::new(SERVICES, namespace::SYSTEM, name);
         let service = found.or_else(|| builder.cluster.get(&key)).map(Service::decode);
-        let ports = service.iter().flat_map(|service| service.spec.ports.iter().flatten());
+        let ports = service.iter().flat_map(|service| &service.spec.ports);
         let node_ports: BTreeMap<_, _> =
             ports.filter_map(|port| read_port_mapping(port, &mut self.used_ports)).collect();
         let endpoints = addresses::read_endpoints(builder.cluster, &key.name);
@@ -124,10 +123,10 @@ impl Dedicated {
             .as_ref()
             .filter(|service| object::annotation(&service.object, UNUSED_SINCE).is_none());
         let Some(service) = in_use else { return Vec::new() };
-        if service.spec.type_.as_deref() == Some("LoadBalancer") {
+        if service.spec.r#type == "LoadBalancer" {
             return service.list_load_balancer_addresses();
         }
-        service.spec.cluster_ips.clone().unwrap_or_default()
+        service.spec.cluster_ips.clone()
     }
 
     /// Returns why a Service without an address will not get the one that it requests, if that is known.
@@ -136,12 +135,9 @@ impl Dedicated {
         request: &ServiceRequest,
         cluster: &dyn Cluster,
     ) -> Option<String> {
-        let conditions = object::list_at(&self.service.as_ref()?.object, &["status", "conditions"]);
-        let failure = conditions.iter().find(|condition| {
-            condition["type"] == ADDRESS_ASSIGNED && condition["status"] == "False"
-        });
-        if let Some(condition) = failure {
-            return Some(object::text(condition, "message").to_owned());
+        let assignment = self.service.as_ref()?.status.conditions.get(ADDRESS_ASSIGNED);
+        if assignment.is_false() {
+            return Some(assignment.message.clone());
         }
         let pools: Vec<AddressPool> = cluster
             .list(&ADDRESS_POOLS, None)
@@ -159,11 +155,9 @@ impl Dedicated {
 /// Returns a Service's port and its target port, which is added to `used`. Returns `None` if the target port is
 /// not available.
 fn read_port_mapping(port: &ServicePort, used: &mut BTreeSet<u16>) -> Option<(TransportPort, u16)> {
-    let Some(IntOrString::Int(target)) = port.target_port else { return None };
-    let target = u16::try_from(target).ok()?;
+    let PortRef::Number(target) = port.target_port else { return None };
     if !NODE_PORTS.contains(&target) || !used.insert(target) {
         return None;
     }
-    let number = u16::try_from(port.port).ok()?;
-    Some((TransportPort { number, is_udp: port.protocol.as_deref() == Some("UDP") }, target))
+    Some((TransportPort { number: port.port, is_udp: port.protocol == "UDP" }, target))
 }

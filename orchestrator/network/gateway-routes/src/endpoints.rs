@@ -1,10 +1,9 @@
 //! Backend endpoint resolution: reads the pod addresses of a Service port from EndpointSlices.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use podium_types::ObjectKey;
-use podium_types::k8s::api::discovery::v1::{EndpointConditions, EndpointPort};
-use serde::Deserialize;
+use podium_views::{Endpoint, EndpointPort, EndpointSlice};
 
 use crate::Cluster;
 use crate::decode::decode_built_in;
@@ -15,36 +14,6 @@ pub struct ServicePort {
     pub service: ObjectKey,
     /// The port name, which may be empty.
     pub(crate) port: String,
-}
-
-/// The fields of an EndpointSlice that routing needs.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct EndpointSlice {
-    ports: Vec<EndpointPort>,
-    pub(crate) endpoints: Vec<Endpoint>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Endpoint {
-    addresses: Vec<String>,
-    conditions: EndpointConditions,
-}
-
-impl Endpoint {
-    /// Returns the first address, unless it is a domain name.
-    pub(crate) fn ip(&self) -> Option<IpAddr> {
-        self.addresses.first()?.parse().ok()
-    }
-
-    fn is_ready(&self) -> bool {
-        self.conditions.ready != Some(false)
-    }
-
-    fn is_draining(&self) -> bool {
-        self.conditions.serving == Some(true) && self.conditions.terminating == Some(true)
-    }
 }
 
 impl ServicePort {
@@ -75,11 +44,8 @@ impl ServicePort {
     ) -> Vec<SocketAddr> {
         let mut addresses = Vec::new();
         for slice in slices {
-            let port = slice
-                .ports
-                .iter()
-                .find(|port| port.name.as_deref().unwrap_or_default() == self.port);
-            let Some(port) = port.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
+            let port = slice.ports.iter().find(|port| port.name == self.port);
+            let Some(port) = port.and_then(EndpointPort::number) else { continue };
             let ips = slice
                 .endpoints
                 .iter()

@@ -1,16 +1,14 @@
 //! Gateway and listener validation (Gateway API): acceptance, TLS certificates and allowed routes.
 
-pub(crate) mod spec;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use podium_gateway_table::TlsMode;
 use podium_types::gateway::{GATEWAYS, GROUP, target, to_class_key};
 use podium_types::{LabelSelector, ObjectKey, object};
+use podium_views::gateway::{AllowedNamespaces, ClassSpec, GatewaySpec, ListenerSpec, RouteKind};
 use serde_json::Value;
 
-use self::spec::{AllowedNamespaces, ClassSpec, GatewaySpec, ListenerSpec, RouteKind};
 use crate::Cluster;
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::class_address::validate_gateway_class;

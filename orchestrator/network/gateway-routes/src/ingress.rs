@@ -22,10 +22,11 @@ use podium_types::gateway::annotations::{Effect, effects};
 use podium_types::kind::resources::INGRESSES;
 use podium_types::kinds::networking::ingress::class_of;
 use podium_types::object;
+use podium_views::IngressTls;
 use serde_json::Value;
 
 use self::annotations::Annotations;
-use self::spec::{DecodedIngress, IngressSpec, IngressTls};
+use self::spec::{DecodedIngress, IngressSpec};
 use crate::access::Protection;
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::class_address::{ClassAddress, ClassAddresses};
@@ -254,7 +255,7 @@ fn count_points(spec: &IngressSpec) -> usize {
     let default_backends = usize::from(spec.default_path.is_some());
     let mut points = 0;
     for rule in &spec.rules {
-        let paths = rule.paths.len() + default_backends;
+        let paths = rule.http.paths.len() + default_backends;
         points += quota::HOST + 2 * paths * quota::rule(&rule.host);
     }
     for tls in &spec.tls {

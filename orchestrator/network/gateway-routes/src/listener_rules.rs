@@ -10,6 +10,7 @@ use podium_types::gateway::{
     CA_KEY, HTTPS_ONLY, ca_config_map, read_compression, read_switch, to_class_key,
 };
 use podium_types::object;
+use podium_views::gateway::ClientValidation;
 use serde_json::Value;
 
 use crate::access::Protection;
@@ -17,7 +18,6 @@ use crate::access::compile::{INTERMEDIATES_MAX, add_to_table};
 use crate::access::missing_gateways::VacatedAddresses;
 use crate::builder::{RouteProblem, TableBuilder, route_name};
 use crate::gateway::Gateway;
-use crate::gateway::spec::ClientValidation;
 use crate::host_ownership::intersection;
 use crate::virtual_hosts::{Entry, PathKind, Rank, Restriction, Specificity, are_private};
 

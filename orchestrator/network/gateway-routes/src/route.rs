@@ -4,7 +4,6 @@ mod access_filters;
 mod actions;
 mod detached;
 mod matches;
-mod spec;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,9 +11,9 @@ use std::collections::BTreeSet;
 use podium_gateway_table::{Action, Condition};
 use podium_types::gateway::{GROUP, ROUTES};
 use podium_types::{GroupResource, object};
+use podium_views::route::{FilterSpec, ParentRef, RuleSpec};
 use serde_json::Value;
 
-use self::spec::{FilterSpec, ParentRef, RuleSpec};
 use crate::access::Protections;
 use crate::builder::{RouteProblem, TableBuilder, route_name, truncate_message};
 use crate::decode::decode_field;

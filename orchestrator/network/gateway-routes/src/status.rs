@@ -10,14 +10,14 @@ use podium_types::kind::resources::{ACCESS_POLICIES, INGRESSES};
 use podium_types::object::list_at;
 use podium_types::problem::IngressProblem;
 use podium_types::{EventRecord, GroupResource, Regarding, Severity, Step, object};
-use serde::Deserialize;
+use podium_views::Conditions;
+use podium_views::gateway::ClassSpec;
 use serde_json::{Value, json};
 
 use crate::backend_tls::Policy;
 use crate::builder::{RouteProblem, route_name, truncate_message};
 use crate::decode::decode_field;
 use crate::dedicated::Dedicated;
-use crate::gateway::spec::ClassSpec;
 use crate::gateway::{Gateway, Listener, class_rejection};
 use crate::host_ownership::conflict_message;
 use crate::ingress::Ingress;
@@ -51,16 +51,6 @@ struct Condition {
     message: String,
 }
 
-/// A condition in the previous status.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct StoredCondition {
-    #[serde(rename = "type")]
-    type_: String,
-    status: String,
-    last_transition_time: Option<String>,
-}
-
 impl Condition {
     fn new(
         kind: &'static str,
@@ -87,17 +77,17 @@ fn serialize_conditions(
     object: &Value,
     now: Timestamp,
 ) -> Value {
-    let now = Some(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
     // Unreadable conditions are overwritten.
-    let stored: Vec<StoredCondition> = decode_field(before, &["conditions"]).unwrap_or_default();
+    let stored: Conditions = decode_field(before, &["conditions"]).unwrap_or_default();
     let mut serialized = Vec::with_capacity(conditions.len());
     for Condition { kind, is_true, reason, message } in conditions {
         let status = if is_true { "True" } else { "False" };
-        let unchanged = stored.iter().find(|old| old.type_ == kind && old.status == status);
+        let unchanged = stored.find(kind).filter(|old| old.status == status);
+        let since = unchanged.and_then(podium_views::Condition::transition_time).unwrap_or(now);
         serialized.push(json!({
             "type": kind, "status": status, "reason": reason, "message": truncate_message(&message),
             "observedGeneration": object::generation(object),
-            "lastTransitionTime": unchanged.map_or(&now, |old| &old.last_transition_time),
+            "lastTransitionTime": since.strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
         }));
     }
     Value::Array(serialized)

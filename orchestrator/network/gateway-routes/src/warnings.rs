@@ -221,7 +221,8 @@ fn check_gateway(builder: &mut TableBuilder<'_>, gateway: &Value) -> Vec<String>
         request.err().map(|problem| format!("the Gateway is not served: {problem}")),
     );
     let namespace = object::namespace(gateway);
-    let references = spec.listeners.iter().flat_map(gateway::spec::ListenerSpec::certificate_refs);
+    let references =
+        spec.listeners.iter().flat_map(podium_views::gateway::ListenerSpec::certificate_refs);
     let keys = references.filter_map(|reference| target(reference, "Secret", namespace));
     for key in keys.filter(|key| builder.scope.allows("Gateway", namespace, key)).take(CHECKED_MAX)
     {

@@ -13,11 +13,11 @@ use podium_types::gateway::class::{
 use podium_types::kinds::podium::address_pool::{ADDRESS_ANNOTATIONS, POOL_ANNOTATIONS};
 use podium_types::object;
 use podium_types::trash::PREVIOUS_ADDRESSES;
+use podium_views::gateway::AddressSpec;
 use serde_json::Value;
 
 use crate::builder::RouteProblem;
 use crate::class_address::resembles_own_setting;
-use crate::gateway::spec::AddressSpec;
 use crate::settings::{parse_ranges, split_list};
 
 const BALANCED: &str = "LoadBalancer";
@@ -179,7 +179,7 @@ impl ServiceRequest {
 
     fn add_addresses(&mut self, specs: &[AddressSpec]) -> Result<(), RouteProblem> {
         let mut addresses = Vec::<IpAddr>::new();
-        for (index, AddressSpec { type_, value }) in specs.iter().enumerate() {
+        for (index, AddressSpec { r#type: type_, value }) in specs.iter().enumerate() {
             let unsupported = |detail: &str| {
                 RouteProblem::new(
                     "UnsupportedAddress",

@@ -157,8 +157,8 @@ fn release_all(
         }
         let managed = Managed::read(&service.object);
         let mut patch = managed.to_removal();
-        let own_ranges =
-            service.spec.load_balancer_source_ranges.as_ref().filter(|_| !managed.source_ranges);
+        let own_ranges = Some(&service.spec.load_balancer_source_ranges)
+            .filter(|ranges| !ranges.is_empty() && !managed.source_ranges);
         patch["metadata"]["annotations"][PREVIOUS_RANGES] =
             json!(own_ranges.map(|ranges| ranges.join(",")));
         patch["metadata"]["annotations"][UNUSED_SINCE] =

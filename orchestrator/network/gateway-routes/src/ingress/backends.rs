@@ -8,12 +8,11 @@ use podium_gateway_table::{Backend, BackendTls, Certificate, is_ca_bundle};
 use podium_types::ObjectKey;
 use podium_types::gateway::CA_KEY;
 use podium_types::gateway::annotations::{BACKEND_PROTOCOLS, is_false};
-use podium_types::k8s::api::networking::v1::ServiceBackendPort;
 use podium_types::kind::resources::SERVICES;
+use podium_views::IngressPath;
 
 use super::Source;
 use super::annotations::{Annotations, reject};
-use super::spec::IngressPath;
 use crate::builder::{PortReference, RouteProblem, ServiceSummary, TableBuilder, route_name};
 
 /// Resolves the `backend` of a path, and adds the settings that depend on it to the policy.
@@ -24,16 +23,13 @@ pub(super) fn resolve(
     policy: &mut Policy,
 ) -> Result<Backend, RouteProblem> {
     let annotations = &source.annotations;
-    let Some(reference) = &item.service else {
+    let Some(reference) = &item.backend.service else {
         return Err(RouteProblem::new("InvalidKind", "backend.resource is not supported"));
     };
     let key = ObjectKey::new(SERVICES, annotations.namespace, &reference.name);
-    let port = match &reference.port {
-        Some(ServiceBackendPort { name: Some(name), .. }) if !name.is_empty() => {
-            PortReference::Name(name)
-        }
-        Some(port) => PortReference::from_number(port.number),
-        None => PortReference::Missing,
+    let port = match reference.port.name.as_str() {
+        "" => PortReference::from_number(reference.port.number),
+        name => PortReference::Name(name),
     };
     let mut backend = builder.ingress_backend(&key, port)?;
     let service = builder.service(&key);

@@ -7,11 +7,12 @@ use podium_gateway_table::policy::ClientCertificate;
 use podium_gateway_table::{Action, ClaimedPath, covering};
 use podium_types::gateway::annotations::Effect;
 use podium_types::object;
+use podium_views::IngressPath;
 use serde_json::Value;
 
 use super::annotations::reject;
 use super::rules::to_target;
-use super::spec::{DecodedIngress, IngressPath, IngressSpec};
+use super::spec::{DecodedIngress, IngressSpec};
 use super::{Source, access, paths};
 use crate::builder::TableBuilder;
 use crate::host_ownership::HostOwners;
@@ -65,7 +66,7 @@ pub(super) fn collect<'a>(builder: &mut TableBuilder<'_>, sources: &[&'a Source<
         if source.is_served && annotations.is_on("canary") {
             for rule in &spec.rules {
                 let settings = hosts.entry((annotations.namespace, &rule.host)).or_default();
-                for item in &rule.paths {
+                for item in &rule.http.paths {
                     settings.canaries.entry(&item.path).or_insert((source, item));
                 }
             }

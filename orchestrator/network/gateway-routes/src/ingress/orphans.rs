@@ -9,10 +9,11 @@ use podium_types::gateway::annotations::{Effect, find_nginx};
 use podium_types::kind::resources::INGRESS_CLASSES;
 use podium_types::kinds::networking::ingress::class_of;
 use podium_types::{ObjectKey, object};
+use podium_views::{IngressPath, IngressPaths, IngressRule, PathType};
 use serde_json::Value;
 
 use super::rules::to_target;
-use super::spec::{DecodedIngress, IngressPath, IngressRule, IngressSpec, PathType};
+use super::spec::{DecodedIngress, IngressSpec};
 use super::{Source, paths};
 use crate::builder::{TableBuilder, route_name};
 use crate::host_ownership::HostOwners;
@@ -95,7 +96,10 @@ fn describe_aliases(source: &Source<'_>) -> Option<IngressSpec> {
     let paths: Vec<IngressPath> =
         source.spec.list_paths().map(|(_, item)| item.clone()).take(ITEMS_MAX).collect();
     let rules = names
-        .map(|name| IngressRule { host: name.to_ascii_lowercase(), paths: paths.clone() })
+        .map(|name| IngressRule {
+            host: name.to_ascii_lowercase(),
+            http: IngressPaths { paths: paths.clone() },
+        })
         .collect();
     Some(IngressSpec { rules, ..IngressSpec::default() })
 }

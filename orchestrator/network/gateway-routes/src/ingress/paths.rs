@@ -2,8 +2,8 @@
 
 use podium_gateway_table::path::{self, decoded};
 use podium_gateway_table::{Condition, StringMatch};
+use podium_views::{IngressPath, PathType};
 
-use super::spec::{IngressPath, PathType};
 use crate::route::ExpressionError;
 use crate::virtual_hosts::{PathKind, Specificity};
 

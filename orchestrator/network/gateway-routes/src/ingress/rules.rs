@@ -12,12 +12,12 @@ use podium_types::gateway::annotations::{self, Effect};
 use podium_types::gateway::class::DENIED_USER_AGENTS;
 use podium_types::gateway::read_compression;
 use podium_types::object;
+use podium_views::{IngressPath, PathType};
 use serde_json::Value;
 
 use super::annotations::reject;
 use super::hosts::{HostSettings, Hosts, has_fallback};
 use super::paths::{self, Matcher};
-use super::spec::{IngressPath, PathType};
 use super::{Source, access, backends, features, headers};
 use crate::builder::{RouteProblem, TableBuilder, route_name};
 use crate::quota;
@@ -75,7 +75,7 @@ pub(super) fn add_all<'a>(
             settings: find_settings(host),
             policy: policy.as_ref(),
         };
-        for item in &rule.paths {
+        for item in &rule.http.paths {
             rules.add_path(item);
         }
     }

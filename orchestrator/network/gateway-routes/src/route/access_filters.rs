@@ -2,9 +2,9 @@
 
 use podium_gateway_table::policy::Policy;
 use podium_types::object;
+use podium_views::route::{ExtensionRef, ExternalAuthSpec, RuleSpec};
 
 use super::actions::Reader;
-use super::spec::{ExtensionRef, ExternalAuthSpec, RuleSpec};
 use crate::access::Protection;
 use crate::access::compile::{add_to_table, build_ext_authz, parse_header_name};
 use crate::builder::RouteProblem;
@@ -17,7 +17,7 @@ impl Reader<'_, '_> {
     pub(super) fn read_protection(&mut self, rule: &RuleSpec) -> Protection {
         let mut protection = Protection::default();
         for filter in rule.filters.iter().filter(|filter| filter.may_restrict_access()) {
-            if filter.type_ == "ExternalAuth" {
+            if filter.r#type == "ExternalAuth" {
                 protection.add(self.add_external_auth(&filter.external_auth));
             } else {
                 let ExtensionRef { kind, name } = &filter.extension_ref;

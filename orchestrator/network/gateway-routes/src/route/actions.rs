@@ -12,12 +12,12 @@ use podium_gateway_table::{
 };
 use podium_types::gateway::{read_compression, target};
 use podium_types::object;
-use serde_json::Value;
-
-use super::spec::{
+use podium_views::route::{
     BackendRef, CorsSpec, FilterSpec, Header, HeaderModifier, MatchSpec, MirrorSpec, RedirectSpec,
     RewriteSpec, RuleSpec,
 };
+use serde_json::Value;
+
 use super::unsupported;
 use crate::builder::{PortReference, RouteProblem, TableBuilder, route_name};
 use crate::gateway::not_granted;
@@ -71,7 +71,7 @@ impl Reader<'_, '_> {
             parse_timeout(&rule.timeouts.backend_request)?,
         ];
         let timeout = limits.into_iter().flatten().min();
-        let cors_filter = rule.filters.iter().find(|filter| filter.type_ == "CORS");
+        let cors_filter = rule.filters.iter().find(|filter| filter.r#type == "CORS");
         let cors = cors_filter.and_then(|filter| filter.cors.as_ref()).map(read_cors);
         let policy = Policy { cors, compresses: read_compression(self.route), ..Policy::default() };
         let policy = (policy != Policy::default()).then(|| Box::new(policy));
@@ -119,7 +119,7 @@ impl Reader<'_, '_> {
     ) -> Result<Option<Vec<Filter>>, RouteProblem> {
         let mut filters = Vec::new();
         for spec in specs {
-            let kind = spec.type_.as_str();
+            let kind = spec.r#type.as_str();
             let missing = |field: &str| unsupported("filters", format!("{kind} requires {field}"));
             match kind {
                 "RequestHeaderModifier" => {
@@ -234,8 +234,8 @@ fn read_new_path(path: &str) -> Result<String, RouteProblem> {
 }
 
 fn read_url_rewrite(spec: &RewriteSpec, rule: &RuleSpec) -> Result<UrlRewrite, RouteProblem> {
-    let is_prefix = |entry: &MatchSpec| matches!(entry.path.type_.as_str(), "" | "PathPrefix");
-    let path = match spec.path.type_.as_str() {
+    let is_prefix = |entry: &MatchSpec| matches!(entry.path.r#type.as_str(), "" | "PathPrefix");
+    let path = match spec.path.r#type.as_str() {
         "" => None,
         "ReplaceFullPath" => Some(NewPath::Whole(read_new_path(&spec.path.replace_full_path)?)),
         _ if rule.matches.iter().all(is_prefix) => {

@@ -3,8 +3,8 @@
 
 use podium_types::gateway::list_parents;
 use podium_types::object;
+use podium_views::route::{FilterSpec, RuleSpec};
 
-use super::spec::{FilterSpec, RuleSpec};
 use super::{Route, UNCHARGED_MAX, match_whole_host, matches};
 use crate::Cluster;
 use crate::builder::{TableBuilder, route_name};

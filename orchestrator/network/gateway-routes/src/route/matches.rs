@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use http::HeaderName;
 use podium_gateway_table::path;
 use podium_gateway_table::{Condition, StringMatch, expression};
+use podium_views::route::{GrpcMethod, MatchSpec, MethodMatch, NamedMatch, RuleSpec};
 
-use super::spec::{GrpcMethod, MatchSpec, MethodMatch, NamedMatch, RuleSpec};
 use super::{EXPRESSIONS_MAX, unsupported};
 use crate::builder::RouteProblem;
 use crate::virtual_hosts::{PathKind, Specificity};
@@ -93,7 +93,7 @@ impl MatchBuilder<'_> {
     fn add_path_and_method(&mut self, spec: &MatchSpec) -> Result<(), MatchError> {
         let value = spec.path.value.as_deref().unwrap_or("/");
         let normal = || path::normal(value).ok_or_else(|| MatchError::Path(value.to_owned()));
-        let (kind, condition) = match spec.path.type_.as_str() {
+        let (kind, condition) = match spec.path.r#type.as_str() {
             EXPRESSION => (PathKind::Expression, Condition::Path(self.regex_match(value)?)),
             "Exact" => (PathKind::Exact, Condition::Path(StringMatch::Exact(normal()?.into()))),
             _ => (PathKind::Prefix, Condition::Prefix(normal()?.trim_end_matches('/').into())),
@@ -119,7 +119,7 @@ impl MatchBuilder<'_> {
         self.specificity.path_bytes = service.len();
         self.specificity.method_bytes = method.len();
         let to_group = |part: &str| format!("(?:{})", if part.is_empty() { "[^/]+" } else { part });
-        let is_exact = spec.type_ != EXPRESSION;
+        let is_exact = spec.r#type != EXPRESSION;
         let path = match (service, method) {
             ("", "") => Condition::Prefix(String::new()),
             (_, "") if is_exact => Condition::Prefix(format!("/{service}")),
@@ -152,7 +152,7 @@ impl MatchBuilder<'_> {
                 continue;
             }
             let value = &spec.value;
-            let value_match = if spec.type_ == EXPRESSION {
+            let value_match = if spec.r#type == EXPRESSION {
                 self.regex_match(value)?
             } else {
                 StringMatch::Exact(value.to_owned())
