@@ -4,14 +4,10 @@
 
 use sha2::{Digest as _, Sha256};
 
-/// The label of every object of a stack, with the stack's name.
-pub const STACK: &str = "podium.dev/stack";
-/// The label of a service's objects and pods, with its [`service`] name.
-pub const SERVICE: &str = "podium.dev/stack-service";
+pub use podium_views::stack::{ADDRESS_POOL, REVISION, SERVICE, SOURCE, STACK, STOPPED_REPLICAS};
+
 /// The label of a pod with the name of its NetworkPolicy.
 pub(super) const POLICY: &str = "podium.dev/stack-policy";
-/// The annotation with the hash of a pod template.
-pub const REVISION: &str = "podium.dev/stack-revision";
 /// The annotation of an object that a deployment has created, with its name. A copy under another name is not the stack's.
 pub const OBJECT: &str = "podium.dev/stack-object";
 /// The annotation of the workloads and claims of a stack that 0.4.0 has deployed first.
@@ -20,23 +16,17 @@ pub const FIRST_RELEASE: &str = "podium.dev/stack-first-release";
 pub const IMAGE_NODE: &str = "podium.dev/stack-image-node";
 /// The annotation of a workload with its [`super::UsedSource`]s, as a JSON list.
 pub const SOURCES: &str = "podium.dev/stack-sources";
-/// The annotation of a Deployment that `podium stack stop` has scaled to zero, with its earlier replicas.
-pub const STOPPED_REPLICAS: &str = "podium.dev/stack-stopped-replicas";
 /// The annotation of a claim with a hash of the names, sizes and times that the project's files had when they were last
 /// deployed.
 pub const LISTING: &str = "podium.dev/stack-listing";
 /// The annotation of a claim with the full path that its files were last deployed from.
 pub const LOCAL_PATH: &str = "podium.dev/stack-local-path";
-/// The annotation of a claim with what it stands for: `volume NAME`, `directory PATH`, `file PATH` or
-/// `anonymous SERVICE:TARGET`.
-pub const SOURCE: &str = "podium.dev/stack-source";
 /// The annotation of a claim with the paths at which its directories were last mounted, as a JSON object of lists.
 pub const TARGETS: &str = "podium.dev/stack-targets";
 /// The annotation of a claim with the Secrets that hold its initial content, separated by commas.
 pub const SEED: &str = "podium.dev/stack-seed";
 pub const HOSTNAME: &str = "podium.dev/hostname";
 pub const USER: &str = "podium.dev/user";
-pub const ADDRESS_POOL: &str = "podium.dev/address-pool";
 pub(super) const DNS_ALIASES: &str = "podium.dev/dns-aliases";
 pub(super) const ROLL_BACK: &str = podium_types::feature_annotations::ROLL_BACK;
 pub(super) const ROLL_BACK_MONITOR: &str = "podium.dev/roll-back-monitor";

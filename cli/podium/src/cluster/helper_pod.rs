@@ -186,9 +186,10 @@ pub(crate) fn describe_delay(Pod { status, .. }: &Pod) -> &str {
     if status.container_statuses.is_empty() && status.conditions.is_true("PodScheduled") {
         return "its machine has not reported on it, and may be down";
     }
-    let waiting = status.container_statuses.first().map(|status| &status.state.waiting.message);
-    let condition = status.conditions.first().map(|condition| &condition.message);
-    let mut messages = waiting.into_iter().chain(condition).map(String::as_str);
+    let waiting =
+        status.container_statuses.first().map(podium_views::ContainerStatus::waiting_message);
+    let condition = status.conditions.iter().next().map(|condition| &*condition.message);
+    let mut messages = waiting.into_iter().chain(condition);
     messages.find(|message| !message.is_empty()).unwrap_or("see its Events")
 }
 

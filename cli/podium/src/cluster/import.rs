@@ -11,7 +11,6 @@ mod earlier;
 pub(crate) mod files;
 mod findings;
 mod gateways;
-mod network_policy;
 mod protection;
 mod route_inputs;
 mod shared_hosts;
@@ -116,6 +115,7 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     if findings.node_port_conflicts.iter().any(|key| !choices.skips(key)) {
         open_decisions.push("Ingresses here would lose ports 80 and 443 of the nodes".to_owned());
     }
+    findings.add_undecodable(&items);
     findings.count_unchanged(&items);
     let result = json!({"findings": findings.to_json(), "decisions": open_decisions});
     let report = open_decisions

@@ -7,11 +7,10 @@ use clap::Args;
 use podium_client::credentials::Credentials;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::Context;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use podium_views::Announcement;
 use serde_json::json;
 
-use super::objects::{Machine, Metadata, list_machines};
+use super::objects::{Machine, list_machines};
 use crate::connect::{Api, PORT, SecretsDir};
 use crate::kubeconfig_merge::{self, stored_key};
 use crate::{output, progress};
@@ -32,23 +31,6 @@ pub(crate) struct Options {
     kubeconfig: Option<PathBuf>,
     #[command(flatten)]
     secrets: SecretsDir,
-}
-
-/// An address that some nodes announce.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Announcement {
-    /// The name is the address.
-    metadata: Metadata,
-    spec: AnnouncementSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct AnnouncementSpec {
-    /// Absent for the API's own address.
-    service: Option<IgnoredAny>,
-    nodes: Vec<String>,
 }
 
 /// Prints the admin kubeconfig, merges it into the user's, or removes it from there.

@@ -14,11 +14,12 @@ use podium_client::credentials::NewKey;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
 use podium_remedy::remedy;
-use serde::{Deserialize, Serialize};
+use podium_views::RoleBinding;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::kubeconfig::build_portable_context;
-use super::objects::{Metadata, PartialObject, Reference, WithJson};
+use super::objects::{PartialObject, WithJson};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -119,15 +120,6 @@ struct Destination {
 /// A Person. [`groups::read`] reads its groups from the JSON.
 type Person = WithJson<PartialObject>;
 
-/// A RoleBinding or ClusterRoleBinding.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Binding {
-    metadata: Metadata,
-    role_ref: Reference,
-    subjects: Vec<Reference>,
-}
-
 /// A row of `podium user list`.
 #[derive(Serialize)]
 struct UserRow<'a> {
@@ -145,21 +137,11 @@ struct GrantedRole<'a> {
     namespace: Option<&'a str>,
 }
 
-impl Binding {
-    fn has_user(&self, name: &str) -> bool {
-        self.subjects.iter().any(|subject| subject.kind == "User" && subject.name == name)
-    }
-
-    fn path(&self) -> String {
-        let name = escaped(&self.metadata.name);
-        match self.namespace() {
-            Some(namespace) => format!("{RBAC}/namespaces/{namespace}/rolebindings/{name}"),
-            None => format!("{RBAC}/clusterrolebindings/{name}"),
-        }
-    }
-
-    fn namespace(&self) -> Option<&str> {
-        Some(self.metadata.namespace.as_str()).filter(|namespace| !namespace.is_empty())
+fn format_binding_path(binding: &RoleBinding) -> String {
+    let name = escaped(&binding.metadata.name);
+    match binding.namespace() {
+        Some(namespace) => format!("{RBAC}/namespaces/{namespace}/rolebindings/{name}"),
+        None => format!("{RBAC}/clusterrolebindings/{name}"),
     }
 }
 
@@ -232,12 +214,12 @@ fn grant(api: &Api, options: &GrantArgs) -> anyhow::Result<()> {
 fn revoke(api: &Api, options: &RevokeArgs) -> anyhow::Result<()> {
     let RevokeArgs { person: UserArgs { user: name, .. }, roles, groups, namespaces } = options;
     let bindings = if roles.is_empty() { Vec::new() } else { list_bindings(api)? };
-    let is_selected = |binding: &&Binding| {
+    let is_selected = |binding: &&RoleBinding| {
         binding.metadata.is_owned_by("Person", name)
             && roles.contains(&binding.role_ref.name)
             && (namespaces.is_empty() || namespaces.contains(&binding.metadata.namespace))
     };
-    let revoked: Vec<&Binding> = bindings.iter().filter(is_selected).collect();
+    let revoked: Vec<&RoleBinding> = bindings.iter().filter(is_selected).collect();
     let is_granted = |role: &&String| revoked.iter().any(|binding| binding.role_ref.name == **role);
     if let Some(role) = roles.iter().find(|role| !is_granted(role)) {
         return Err(ExitReason::NotFound.because(format!(
@@ -248,7 +230,7 @@ fn revoke(api: &Api, options: &RevokeArgs) -> anyhow::Result<()> {
         groups::leave(api, name, groups)?;
     }
     for binding in revoked {
-        api.send("DELETE", &binding.path(), &Value::Null)?;
+        api.send("DELETE", &format_binding_path(binding), &Value::Null)?;
     }
     let mut changes = Vec::new();
     if !groups.is_empty() {
@@ -313,9 +295,9 @@ fn add(api: &Api, AddArgs { grant, out }: &AddArgs) -> anyhow::Result<()> {
     })
 }
 
-fn list_bindings(api: &Api) -> anyhow::Result<Vec<Binding>> {
+fn list_bindings(api: &Api) -> anyhow::Result<Vec<RoleBinding>> {
     let mut bindings = api.items_as(&format!("{RBAC}/clusterrolebindings"))?;
-    bindings.extend(api.items_as::<Binding>(&format!("{RBAC}/rolebindings"))?);
+    bindings.extend(api.items_as::<RoleBinding>(&format!("{RBAC}/rolebindings"))?);
     Ok(bindings)
 }
 
@@ -342,9 +324,9 @@ fn bind(api: &Api, grant: &GrantArgs, user: &Person) -> anyhow::Result<()> {
     let name = &grant.person.user;
     for role in &grant.roles {
         for (path, binding) in build_bindings(name, &user.metadata.uid, role, &grant.namespaces) {
-            let existing =
-                api.find_as::<Binding>(&format!("{path}/{}", escaped(&format!("{name}:{role}"))));
-            let is_granted = |binding: Binding| {
+            let existing = api
+                .find_as::<RoleBinding>(&format!("{path}/{}", escaped(&format!("{name}:{role}"))));
+            let is_granted = |binding: RoleBinding| {
                 binding.has_user(name)
                     && binding.role_ref.name == *role
                     && binding.metadata.is_owned_by("Person", name)
@@ -429,7 +411,7 @@ fn write_private(path: &Path, content: &str) -> anyhow::Result<()> {
 }
 
 /// Lists users with their groups and their own roles.
-fn build_rows<'a>(people: &'a [Person], bindings: &'a [Binding]) -> Vec<UserRow<'a>> {
+fn build_rows<'a>(people: &'a [Person], bindings: &'a [RoleBinding]) -> Vec<UserRow<'a>> {
     let mut rows = Vec::new();
     for person in people {
         let name = &person.metadata.name;

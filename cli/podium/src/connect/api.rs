@@ -326,27 +326,11 @@ pub(crate) fn json(response: &HttpResponse) -> anyhow::Result<Value> {
 
 /// Decodes an API object. A null field counts as an absent one.
 pub(crate) fn decode<T: DeserializeOwned>(object: &Value) -> anyhow::Result<T> {
-    let decoded = T::deserialize(object).or_else(|_| {
-        let mut object = object.clone();
-        remove_nulls(&mut object);
-        T::deserialize(object)
-    });
-    decoded.context("cannot decode the API response")
+    podium_views::deserialize(object).context("cannot decode the API response")
 }
 
 pub(crate) fn decode_all<T: DeserializeOwned>(objects: &[Value]) -> anyhow::Result<Vec<T>> {
     objects.iter().map(decode).collect()
-}
-
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
-    }
 }
 
 /// Returns a successful response's body, or the API's error message.

@@ -152,8 +152,9 @@ fn build_pod_spec(
     if let Some(node) = node {
         spec["nodeName"] = json!(node);
     } else {
-        spec["nodeSelector"] = template.node_selector.clone();
-        spec["affinity"] = json!({"nodeAffinity": template.affinity.node_affinity});
+        spec["nodeSelector"] = json!(template.node_selector);
+        let node_affinity = template.affinity.node_affinity.as_ref().map(|affinity| &affinity.json);
+        spec["affinity"] = json!({"nodeAffinity": node_affinity});
     }
     spec
 }
@@ -220,7 +221,7 @@ impl Check<'_> {
 
 fn read_state(pod: &Pod) -> CheckState<'_> {
     let status = pod.container_status();
-    let message = &status.state.waiting.message;
+    let message = status.waiting_message();
     if let Some(Mismatch { needed }) = Mismatch::parse(message) {
         CheckState::Done { image_id: &status.image_id, volumes: needed }
     } else if status.is_waiting_for(&PULL_FAILURES) {

@@ -147,7 +147,7 @@ fn format_pod(row: &PodRow<'_>) -> [String; 6] {
 
 fn describe_pod(pod: &Pod) -> PodRow<'_> {
     let status = pod.container_status();
-    let reason = status.state.waiting.reason.as_ref().or(status.state.terminated.reason.as_ref());
+    let reason = status.state.reason();
     let state = match (reason, pod.status.phase.as_str()) {
         _ if pod.metadata.is_terminating() => "Terminating",
         (Some(reason), _) => reason,

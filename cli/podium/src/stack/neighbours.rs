@@ -64,7 +64,7 @@ fn has_port(object: &Object, port: &PublishedPort) -> bool {
     if let Some(pod) = object.as_pod() {
         let mut entries = pod.container().ports.iter();
         return entries.any(|entry| {
-            entry.host_port == Some(number)
+            entry.host_port.map(i32::from) == Some(number)
                 && entry.protocol == port.protocol
                 && !entry.is_loopback()
         });
@@ -72,7 +72,8 @@ fn has_port(object: &Object, port: &PublishedPort) -> bool {
     object.as_service().is_some_and(|service| {
         let mut entries = service.spec.ports.iter();
         service.address_pool().starts_with("stack-")
-            && entries.any(|entry| entry.port == number && entry.protocol == port.protocol)
+            && entries
+                .any(|entry| i32::from(entry.port) == number && entry.protocol == port.protocol)
     })
 }
 
@@ -95,7 +96,11 @@ pub(super) fn check_ingresses(
             |port: i32, protocol: &str| protocol == "TCP" && [80, 443].contains(&port);
         let holder = services.iter().find(|service| {
             service.address_pool().starts_with("stack-")
-                && service.spec.ports.iter().any(|port| is_web_port(port.port, &port.protocol))
+                && service
+                    .spec
+                    .ports
+                    .iter()
+                    .any(|port| is_web_port(port.port.into(), &port.protocol))
         });
         let has_own_port = stack
             .ports

@@ -1,15 +1,11 @@
-//! The objects of a stack: an object of any kind, and the accessors that apply only to stacks.
-
-use std::sync::LazyLock;
+//! An object of a stack, of any kind. `podium_views::stack` has the accessors that apply only to stacks.
 
 use podium_compose::names;
-use podium_types::stack_annotations::{DNS_PEERS, FINISHED_REPLICAS};
+use podium_types::stack_annotations::DNS_PEERS;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cluster::objects::{
-    Claim, Container, ContainerStatus, Metadata, Pod, Service, Workload,
-};
+use crate::cluster::objects::{Claim, Metadata, PartialObject, Pod, Service, Workload};
 use crate::connect::api::decode;
 
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
@@ -39,15 +35,8 @@ impl TryFrom<Value> for Object {
     type Error = anyhow::Error;
 
     fn try_from(json: Value) -> anyhow::Result<Self> {
-        #[derive(Default, Deserialize)]
-        #[serde(default)]
-        struct Header {
-            kind: String,
-            metadata: Metadata,
-        }
-
         let read = || {
-            let Header { kind, metadata } = decode(&json)?;
+            let PartialObject { kind, metadata, .. } = decode(&json)?;
             let view = match kind.as_str() {
                 CLAIM => View::Claim(decode(&json)?),
                 "Pod" => View::Pod(decode(&json)?),
@@ -120,93 +109,6 @@ impl Object {
     }
 }
 
-impl Metadata {
-    /// Returns the stack whose label the object has, or an empty string.
-    pub(super) fn stack(&self) -> &str {
-        self.label(names::STACK).unwrap_or_default()
-    }
-
-    /// Returns the Compose service whose label the object has, or an empty string.
-    pub(super) fn service(&self) -> &str {
-        self.label(names::SERVICE).unwrap_or_default()
-    }
-
-    /// Returns the revision of a pod or pod template, or an empty string.
-    pub(super) fn revision(&self) -> &str {
-        self.annotation(names::REVISION).unwrap_or_default()
-    }
-
-    /// Returns the Compose volume, directory or file that a claim stands for, or an empty string.
-    pub(super) fn source(&self) -> &str {
-        self.annotation(names::SOURCE).unwrap_or_default()
-    }
-
-    /// Whether the claim stands for a directory or a file of the project.
-    pub(super) fn is_bind_mount(&self) -> bool {
-        matches!(self.source().split_once(' '), Some(("directory" | "file", _)))
-    }
-}
-
-impl Service {
-    /// Returns the AddressPool that it requests, or an empty string.
-    pub(super) fn address_pool(&self) -> &str {
-        self.metadata.annotation(names::ADDRESS_POOL).unwrap_or_default()
-    }
-}
-
-/// The pods of a stack have one container.
-impl Pod {
-    /// Returns the first container, or an empty one.
-    pub(super) fn container(&self) -> &Container {
-        static EMPTY: LazyLock<Container> = LazyLock::new(Container::default);
-        self.spec.containers.first().unwrap_or(&EMPTY)
-    }
-
-    /// Returns the first container's status, which is empty until the node has reported it.
-    pub(super) fn container_status(&self) -> &ContainerStatus {
-        static EMPTY: LazyLock<ContainerStatus> = LazyLock::new(ContainerStatus::default);
-        self.status.container_statuses.first().unwrap_or(&EMPTY)
-    }
-
-    pub(super) fn restarts(&self) -> u64 {
-        self.container_status().restart_count.try_into().unwrap_or_default()
-    }
-}
-
-impl Workload {
-    pub(super) fn revision(&self) -> &str {
-        self.spec.template.metadata.revision()
-    }
-
-    pub(super) fn is_stopped(&self) -> bool {
-        // `kubectl scale` leaves the annotation.
-        self.spec.replicas == 0 && self.metadata.annotation(names::STOPPED_REPLICAS).is_some()
-    }
-
-    /// Whether all its pods have exited with 0, and nothing has asked for another run.
-    pub(super) fn has_finished(&self) -> bool {
-        let has_finished_replicas =
-            self.spec.replicas == 0 && self.metadata.annotation(FINISHED_REPLICAS).is_some();
-        !self.is_stopped() && (has_finished_replicas || self.status.conditions.is_true("Complete"))
-    }
-
-    /// Returns the replicas that a Deployment has, or had before it stopped or finished.
-    pub(super) fn count_wanted_replicas(&self) -> u64 {
-        let mut recorded = [names::STOPPED_REPLICAS, FINISHED_REPLICAS]
-            .into_iter()
-            .filter_map(|key| self.metadata.annotation(key)?.parse().ok());
-        if self.spec.replicas > 0 {
-            self.spec.replicas
-        } else {
-            recorded.next().unwrap_or_default()
-        }
-    }
-
-    pub(super) fn image(&self) -> &str {
-        &self.spec.template.container().image
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -242,7 +144,7 @@ mod tests {
         let error = decode::<Object>(&json!({"kind": "Job", "status": {"conditions": 7}}));
         assert_eq!(
             format!("{:#}", error.unwrap_err()),
-            "cannot decode the API response: invalid type: integer `7`, expected a sequence"
+            "cannot decode the API response: status.conditions: invalid type: integer `7`, expected a sequence"
         );
     }
 }

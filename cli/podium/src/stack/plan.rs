@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, bail, ensure};
 use podium_compose::{Stack, names};
 use podium_types::stack_annotations::DNS_NETWORKS;
-use serde::Deserialize;
+use podium_views::Autoscaler;
 use serde_json::{Value, json};
 
 use super::namespace::{CONTENTS, Namespace, collection_path, if_permitted};
 use super::objects::{CLAIM, Object, WORKLOADS};
 use super::project::Warnings;
-use crate::cluster::objects::{Reference, Service, Workload};
+use crate::cluster::objects::{Service, Workload};
 use crate::connect::api;
 
 const JSON: &str = "application/json";
@@ -71,18 +71,6 @@ pub(super) struct Planner<'a> {
     /// The result of [`list_removed_services`].
     pub(super) removed_services: Vec<Service>,
     pub(super) warnings: &'a Warnings,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Autoscaler {
-    spec: AutoscalerSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct AutoscalerSpec {
-    scale_target_ref: Reference,
 }
 
 impl Planner<'_> {
@@ -414,7 +402,7 @@ pub(super) fn list_mounted_claims<'a>(
     objects: impl Iterator<Item = &'a Object>,
 ) -> BTreeSet<&'a str> {
     let workloads = objects.filter_map(Object::as_workload);
-    workloads.flat_map(|workload| workload.spec.template.list_claims()).collect()
+    workloads.flat_map(|workload| workload.spec.template.spec.list_named_claims()).collect()
 }
 
 /// Returns the stack's claims that the project declares as `external`.

@@ -7,6 +7,7 @@ use anyhow::ensure;
 use podium_client::exit::ExitReason;
 use podium_compose::{PublishedPort, names};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
+use podium_views::PortRef;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -33,7 +34,7 @@ pub(super) struct Pool<'a> {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Endpoint {
     service: String,
-    port: i32,
+    port: u16,
     target_port: IntOrString,
     protocol: String,
     /// No addresses means every machine. `None` stands for a machine whose address a pod's status lacks.
@@ -78,7 +79,7 @@ impl<'a> Pool<'a> {
     ) -> BTreeSet<i32> {
         let services = objects.into_iter().filter_map(Object::as_service);
         let requesting = services.filter(|service| service.address_pool() == self.name);
-        requesting.flat_map(|service| &service.spec.ports).map(|port| port.port).collect()
+        requesting.flat_map(|service| &service.spec.ports).map(|port| port.port.into()).collect()
     }
 
     fn path(&self) -> String {
@@ -209,7 +210,7 @@ pub(super) fn list_endpoints(services: &[Service], pods: &[Pod]) -> Vec<Endpoint
             endpoints.push(Endpoint {
                 service: pod.metadata.service().to_owned(),
                 port: host_port,
-                target_port: IntOrString::Int(port.container_port),
+                target_port: IntOrString::Int(port.container_port.into()),
                 protocol: port.protocol.clone(),
                 addresses: vec![if port.is_loopback() {
                     port.host_ip.clone()
@@ -225,14 +226,18 @@ pub(super) fn list_endpoints(services: &[Service], pods: &[Pod]) -> Vec<Endpoint
 
 /// Returns the number that a Service's named target port has in its pods, or the name if it has none.
 fn find_target_port(service: &Service, port: &ServicePort, pods: &[Pod]) -> IntOrString {
-    let IntOrString::String(name) = &port.target_port else { return port.target_port.clone() };
+    let name = match &port.target_port {
+        PortRef::Name(name) => name,
+        PortRef::Number(number) => return IntOrString::Int((*number).into()),
+        PortRef::Unset => return IntOrString::default(),
+    };
     let own_pods = pods.iter().filter(|Pod { metadata, .. }| {
         metadata.service() == service.metadata.service() && !metadata.is_terminating()
     });
     let mut container_ports = own_pods.flat_map(|pod| &pod.container().ports);
     match container_ports.find(|container_port| container_port.name.as_ref() == Some(name)) {
-        Some(named) => IntOrString::Int(named.container_port),
-        None => port.target_port.clone(),
+        Some(named) => IntOrString::Int(named.container_port.into()),
+        None => IntOrString::String(name.clone()),
     }
 }
 

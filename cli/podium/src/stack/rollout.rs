@@ -363,7 +363,7 @@ impl<'a> Service<'a> {
         let log =
             namespace.api.get(&path).and_then(|response| api::text(&response)).unwrap_or_default();
         lines.extend(log.lines().map(|line| format!("  {} | {line}", pod.name())));
-        if pod.container_status().last_state.terminated.exit_code == Some(0)
+        if pod.container_status().last_state.exit_code() == Some(0)
             && pod.spec.restart_policy == "Always"
             && pod.metadata.annotation(podium_types::stack_annotations::FINISH_ON_SUCCESS).is_none()
         {

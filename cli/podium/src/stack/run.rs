@@ -66,7 +66,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     pod["metadata"]["generateName"] = json!(format!("{name}-run-"));
     pod["metadata"]["namespace"] = json!(namespace.name);
     // With this owner, the pod is removed with the service, and stays out of the trash.
-    if let Some(PartialObject { metadata }) = api.find_as(&namespace.path("Service", name))? {
+    if let Some(PartialObject { metadata, .. }) = api.find_as(&namespace.path("Service", name))? {
         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Service", "name": name, "uid": metadata.uid, "controller": true}]);
     }
     if options.detach {
@@ -193,10 +193,10 @@ fn follow(namespace: &Namespace<'_>, name: &str, streams: Streams) -> anyhow::Re
         relayed?;
         bail!("the connection ended before the command did");
     };
-    let exit = &pod.container_status().state.terminated;
+    let exit = pod.container_status().state.terminated.clone().unwrap_or_default();
     let code =
         exit.exit_code.with_context(|| format!("the pod has failed: {}", pod.status.message))?;
-    if exit.reason.as_deref() == Some("StartError") {
+    if exit.reason == "StartError" {
         progress::note(format!("podium: {}", exit.message));
     } else if !has_received_output {
         io::stdout().write_all(&read_log(namespace, &path, "Stdout")?)?;

@@ -125,9 +125,7 @@ impl<'a> ServiceState<'a> {
 
     /// Returns the volumes that the image needs, if a node refuses to start a container without them.
     pub(super) fn find_mismatch(&self) -> Option<Mismatch> {
-        self.pods
-            .iter()
-            .find_map(|pod| Mismatch::parse(&pod.container_status().state.waiting.message))
+        self.pods.iter().find_map(|pod| Mismatch::parse(pod.container_status().waiting_message()))
     }
 
     pub(super) fn is_unschedulable(&self) -> bool {

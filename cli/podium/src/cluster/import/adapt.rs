@@ -10,12 +10,11 @@ use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use podium_types::object::{items, text};
 use podium_types::storage::BOUND_BY_CONTROLLER;
 use podium_types::{ObjectKey, object};
+use podium_views::{Reference, decode};
 use serde_json::{Value, json};
 
 use super::findings::{Findings, Verdict, describe_undecodable};
 use super::source::Contents;
-use crate::cluster::objects::Reference;
-use crate::connect::api::decode;
 
 /// Parts of the finalizers that nothing would remove here.
 const FOREIGN_FINALIZERS: [&str; 4] =

@@ -11,12 +11,11 @@ use podium_restore::{format_key, workload};
 use podium_types::kind::resources;
 use podium_types::object::{items, text};
 use podium_types::{ObjectKey, namespace, object};
+use podium_views::{Container, decode};
 use serde_json::Value;
 
 use super::findings::describe_undecodable;
 use super::source::Contents;
-use crate::cluster::objects::Container;
-use crate::connect::api::decode;
 pub(super) use address::find_private_annotation;
 pub(super) use traefik::{GROUPS as TRAEFIK_GROUPS, restricts_all_clients};
 

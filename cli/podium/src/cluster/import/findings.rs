@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_restore::{Item, State, format_key};
+use podium_restore::{Item, RestoreError, State, format_key};
 use podium_types::ObjectKey;
+use podium_views::FieldError;
 use serde_json::{Value, json};
 
 use crate::output;
@@ -57,6 +58,15 @@ impl Findings {
 
     pub(super) fn has(&self, verdict: Verdict) -> bool {
         self.details.keys().any(|(recorded, _)| *recorded == verdict)
+    }
+
+    /// Records the objects that the plan has failed because they cannot be decoded.
+    pub(super) fn add_undecodable(&mut self, items: &[Item]) {
+        for item in items {
+            if let State::Failed(error @ RestoreError::Unreadable { .. }) = &item.state {
+                self.add(Verdict::NotCopied, &item.key, error.to_string());
+            }
+        }
     }
 
     /// Drops the findings about skipped objects, and counts the objects without any.
@@ -113,6 +123,6 @@ impl Findings {
 }
 
 /// Describes an object that cannot be decoded, for a finding.
-pub(super) fn describe_undecodable(name: &str, error: &anyhow::Error) -> String {
-    format!("{name}, which cannot be decoded ({})", error.root_cause())
+pub(super) fn describe_undecodable(name: &str, error: &FieldError) -> String {
+    format!("{name}, which cannot be decoded ({error})")
 }

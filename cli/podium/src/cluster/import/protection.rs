@@ -6,6 +6,7 @@ use podium_types::gateway::{CONTROLLER, address, class};
 use podium_types::kind::resources;
 use podium_types::object::{items, text};
 use podium_types::{ObjectKey, kinds, object};
+use podium_views::decode;
 use serde_json::Value;
 
 use super::checks::GATEWAY_KINDS;
@@ -15,7 +16,6 @@ use super::controller::{
 };
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
-use crate::connect::api::decode;
 
 /// Parts of the kinds with which network plugins and service meshes restrict the traffic of pods.
 const NETWORK_RULES: [&str; 5] = [
@@ -172,10 +172,9 @@ fn check_service(service: &Value) -> Option<String> {
     match decode(service) {
         Ok(service) => find_private_annotation(&service)
             .map(|name| format!("its annotation {name} kept its address private")),
-        Err(error) => Some(format!(
-            "it cannot be decoded ({}), and its address may have been private",
-            error.root_cause()
-        )),
+        Err(error) => {
+            Some(format!("it cannot be decoded ({error}), and its address may have been private"))
+        }
     }
 }
 

@@ -87,7 +87,7 @@ pub(super) fn search(
     let pods = api.read_as::<Page<Pod>>(&path).map(|page| page.items).unwrap_or_default();
     let mut samples = BTreeMap::new();
     for pod in pods.iter().filter(|pod| pod.is_ready() && is_relevant(pod)) {
-        let owner = pod.metadata.controller().map_or(&pod.metadata.uid, |owner| &owner.uid);
+        let owner = pod.metadata.controller().map_or(pod.uid(), |owner| owner.uid);
         samples.entry((&pod.metadata.namespace, owner)).or_insert(pod);
     }
     let containers = samples
@@ -101,7 +101,7 @@ pub(super) fn search(
 
 /// Whether a pod is this object, or belongs to it. The name of a Deployment's or CronJob's child extends its own.
 pub(super) fn belongs_to(pod: &Pod, kind: &str, name: &str) -> bool {
-    let owner = pod.metadata.controller().map(|owner| (owner.kind.as_str(), owner.name.as_str()));
+    let owner = pod.metadata.controller().map(|owner| (owner.kind, owner.name));
     is_part_of(&pod.metadata.name, owner, kind, name)
 }
 
@@ -137,7 +137,8 @@ pub(super) fn confirm(trouble: &mut WithJson<Trouble>, log_errors: &[LogErrors])
 }
 
 fn read(api: &Api, pod: &Pod, container: &str) -> Option<LogErrors> {
-    let owner = pod.metadata.controller().map(|owner| (owner.kind.clone(), owner.name.clone()));
+    let owner =
+        pod.metadata.controller().map(|owner| (owner.kind.to_owned(), owner.name.to_owned()));
     let [namespace, pod, container] =
         [pod.metadata.namespace.as_str(), &pod.metadata.name, container].map(str::to_owned);
     let lines =

@@ -26,10 +26,11 @@ pub(super) fn describe_one(trouble: &Trouble, log_errors: &[LogErrors]) -> Strin
     let has_more = !trouble.related.is_empty() || !log_errors.is_empty();
     let mut parts = vec![match &*trouble.severity {
         "Fine" if has_more => format!("{} However:\n", trouble.cause),
-        _ => trouble.describe(""),
+        _ => describe_trouble(trouble, ""),
     }];
-    parts
-        .extend(trouble.related.iter().map(|related| format!("Related: {}", related.describe(""))));
+    parts.extend(
+        trouble.related.iter().map(|related| format!("Related: {}", describe_trouble(related, ""))),
+    );
     parts.extend(log_errors.iter().map(LogErrors::describe));
     let is_acknowledgeable =
         !trouble.about.namespace.is_empty() && trouble.reason != failing_dependency::REASON;
@@ -66,7 +67,7 @@ pub(super) fn describe_list(
         } else {
             format!(" in {}", trouble.about.namespace)
         };
-        parts.push(trouble.describe(&scope));
+        parts.push(describe_trouble(trouble, &scope));
     }
     parts.extend(log_errors.iter().map(LogErrors::describe));
     if omitted > 0 {
@@ -89,32 +90,30 @@ pub(super) fn describe_list(
     parts.join("\n")
 }
 
-impl Trouble {
-    /// Formats one problem with its evidence. `scope` names the namespace if the user did not.
-    fn describe(&self, scope: &str) -> String {
-        let Self { reason, cause, next, .. } = self;
-        if self.severity == "Fine" {
-            return format!("{cause}\n");
-        }
-        let severity = if self.acknowledged { "Acknowledged" } else { &self.severity };
-        let mut lines = vec![format!("{severity}{scope}: {reason}"), format!("  {cause}")];
-        if !self.also_affects.is_empty() {
-            lines.push(format!("  Also affects: {}", self.also_affects.join(", ")));
-        }
-        lines.extend(self.changes.iter().map(|change| format!("  Changed: {change}")));
-        match &self.log {
-            Some(Log { lines: Some(log_lines), container, .. }) if log_lines.is_empty() => {
-                lines.push(format!("  The log of container {container} is empty."));
-            }
-            Some(Log { lines: Some(log_lines), pod, container, .. }) => {
-                lines.push(format!("  Last lines of container {container} in pod {pod}:"));
-                lines.extend(log_lines.iter().map(|line| format!("    | {line}")));
-            }
-            _ => {}
-        }
-        lines.push(format!("  Next: {next}\n"));
-        lines.join("\n")
+/// Formats one problem with its evidence. `scope` names the namespace if the user did not.
+fn describe_trouble(trouble: &Trouble, scope: &str) -> String {
+    let Trouble { reason, cause, next, .. } = trouble;
+    if trouble.severity == "Fine" {
+        return format!("{cause}\n");
     }
+    let severity = if trouble.acknowledged { "Acknowledged" } else { &trouble.severity };
+    let mut lines = vec![format!("{severity}{scope}: {reason}"), format!("  {cause}")];
+    if !trouble.also_affects.is_empty() {
+        lines.push(format!("  Also affects: {}", trouble.also_affects.join(", ")));
+    }
+    lines.extend(trouble.changes.iter().map(|change| format!("  Changed: {change}")));
+    match &trouble.log {
+        Some(Log { lines: Some(log_lines), container, .. }) if log_lines.is_empty() => {
+            lines.push(format!("  The log of container {container} is empty."));
+        }
+        Some(Log { lines: Some(log_lines), pod, container, .. }) => {
+            lines.push(format!("  Last lines of container {container} in pod {pod}:"));
+            lines.extend(log_lines.iter().map(|line| format!("    | {line}")));
+        }
+        _ => {}
+    }
+    lines.push(format!("  Next: {next}\n"));
+    lines.join("\n")
 }
 
 #[cfg(test)]

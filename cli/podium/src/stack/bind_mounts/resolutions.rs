@@ -145,7 +145,8 @@ impl Resolutions {
         // A pod that has ended still keeps its claims from being deleted.
         let mut pods: Vec<Object> = namespace.list_labelled(&["Pod"])?;
         pods.retain(|pod| {
-            pod.as_pod().is_some_and(|pod| pod.list_claims().any(|claim| names.contains(&claim)))
+            pod.as_pod()
+                .is_some_and(|pod| pod.spec.list_named_claims().any(|claim| names.contains(&claim)))
         });
         namespace.delete(&[pods.iter().collect(), claims].concat(), Instant::now() + limit)?;
         Ok(true)

@@ -3,18 +3,14 @@
 use podium_restore::{format_key, workload};
 use podium_types::gateway::address::has_private_word;
 use podium_types::gateway::class::{ADDRESS_POOL, ADDRESSES, SERVICE_TYPE, SOURCE_RANGES};
-use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, object};
-use serde::de::DeserializeOwned;
+use podium_views::{Container, Decode, NetworkPolicy, Peer, PolicyPort, PortRef, Service, decode};
 use serde_json::Value;
 
 use super::super::findings::describe_undecodable;
-use super::super::network_policy::{NetworkPolicy, Peer, PolicyPort};
 use super::super::protection::is_network_rule;
 use super::{Contents, Controller, Settings};
-use crate::cluster::objects::{Container, Service};
-use crate::connect::api::decode;
 
 /// The ends of the annotations with which a Service requests an address.
 const ADDRESS_REQUESTS: [&str; 4] =
@@ -44,7 +40,7 @@ fn list_namespace<'a>(
 
 /// Decodes the objects of one resource in the controller's namespace. One that cannot be decoded may restrict access to
 /// the controller, and is recorded as a lost rule.
-fn decode_in_namespace<T: DeserializeOwned>(
+fn decode_in_namespace<T: Decode + Default>(
     resource: &GroupResource,
     controller: &Controller<'_>,
     contents: &Contents,
@@ -170,11 +166,9 @@ fn restricts_clients(policies: &[NetworkPolicy], container: &Container) -> bool 
         let declared =
             ports.find(|port| port.name.as_deref().is_some_and(|name| names.contains(&name)));
         let matches_declared = |port: &PolicyPort| match (&port.port, declared) {
-            (Some(IntOrString::Int(number)), Some(declared)) => *number == declared.container_port,
-            (Some(IntOrString::String(name)), Some(declared)) => {
-                declared.name.as_ref() == Some(name)
-            }
-            (None, _) | (_, None) => false,
+            (PortRef::Number(number), Some(declared)) => *number == declared.container_port,
+            (PortRef::Name(name), Some(declared)) => declared.name.as_ref() == Some(name),
+            (PortRef::Unset, _) | (_, None) => false,
         };
         open_rules.clone().any(|rule| {
             rule.ports.is_empty()
@@ -194,8 +188,8 @@ fn admits_only_controller(
         let namespace = contents.find(&ObjectKey::of_namespace(namespace)).unwrap_or(&Value::Null);
         let mut peers = policy.spec.ingress.iter().flat_map(|rule| &rule.from);
         peers.any(|peer| {
-            peer.namespace_selector.as_ref().is_some_and(|selector| selector.matches(namespace))
-                && peer.pod_selector.as_ref().is_none_or(|selector| selector.matches(pod))
+            peer.namespace_selector.as_ref().is_some_and(|selector| selector.0.matches(namespace))
+                && peer.pod_selector.as_ref().is_none_or(|selector| selector.0.matches(pod))
         })
     };
     admits(&controller.key.namespace, workload::find_template(controller.workload))
@@ -204,7 +198,7 @@ fn admits_only_controller(
 
 fn isolates(policy: &NetworkPolicy, controller: &Controller<'_>) -> bool {
     policy.spec.policy_types != ["Egress"]
-        && policy.spec.pod_selector.matches(workload::find_template(controller.workload))
+        && policy.spec.pod_selector.0.matches(workload::find_template(controller.workload))
 }
 
 fn find_annotation<'a>(service: &'a Service, ends: &[&str]) -> Option<&'a str> {
