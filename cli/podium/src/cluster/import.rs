@@ -1,24 +1,8 @@
 //! `podium cluster import`: moves namespaces in from any Kubernetes cluster, with the mechanism of the partial restore.
 
-mod access_policies;
-mod adapt;
-mod checks;
-mod cilium;
-mod classes;
-mod controller;
-mod earlier;
 #[cfg(target_os = "linux")]
 pub(crate) mod files;
-mod findings;
-mod gateways;
-mod protection;
-mod route_inputs;
-mod shared_hosts;
-mod simulate;
-mod source;
-mod system_workload;
-#[cfg(test)]
-mod tests;
+mod read;
 mod tools;
 mod volumes;
 
@@ -28,14 +12,13 @@ use anyhow::Context as _;
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig;
-use podium_restore::{Input, Item, Objects, Options, Selection, Source, State, VolumePlan};
+use podium_import::{Assessment, Findings, Import, ImportChoices, SYSTEM_NAMESPACES, Verdict};
+use podium_restore::{Input, Item, Options, Source, State, VolumePlan};
 use serde_json::json;
 
 use super::object_restore::{Client, NoData, RunArgs, plan};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
-use classes::{ImportChoices, Takeover};
-use findings::{Findings, Verdict};
 
 const SYSTEM_PREFIX: &str = "kube-system/";
 
@@ -83,22 +66,14 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
         namespaces.iter().filter_map(|name| name.strip_prefix(SYSTEM_PREFIX)).collect();
     let whole_namespaces: Vec<String> =
         namespaces.iter().filter(|name| !name.starts_with(SYSTEM_PREFIX)).cloned().collect();
-    let mut contents = progress::during("reading the source cluster", || {
-        source::read(&source, &whole_namespaces, &system_workloads)
+    let contents = progress::during("reading the source cluster", || {
+        read::read_source(&source, &whole_namespaces, &system_workloads)
     })
     .context("cannot read the source cluster")?;
-    let existing = source::read_destination(&destination, &whole_namespaces)?;
-    let mut findings = Findings::default();
+    let existing = read::read_destination(&destination, &whole_namespaces)?;
     let choices = ImportChoices { skip: &run.skip, take_over: &arguments.serve_class };
-    cilium::translate_all(&mut contents, &existing, choices, &mut findings);
-    let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
-    let takeovers = prepare(&mut contents, &existing, choices, &mut findings);
+    let mut import = Import::prepare(contents, &existing, choices);
 
-    let selection = Selection {
-        objects: std::mem::take(&mut contents.objects),
-        obsolete,
-        ..Selection::default()
-    };
     let options = Options {
         source: Source::Import,
         empty_volumes: arguments.empty_volumes,
@@ -106,34 +81,29 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
         ..Options::default()
     };
     let items =
-        plan(&Client::new(&destination, &NoData)?, Input::Saved(&selection), &options)?.items;
-    let placement = progress::during("simulating the import", || {
-        simulate::run(&destination, &items, &mut findings)
-    });
-    let mut open_decisions: Vec<String> =
-        takeovers.iter().filter_map(|takeover| takeover.conclude(&mut findings)).collect();
-    if findings.node_port_conflicts.iter().any(|key| !choices.skips(key)) {
-        open_decisions.push("Ingresses here would lose ports 80 and 443 of the nodes".to_owned());
-    }
-    findings.add_undecodable(&items);
-    findings.count_unchanged(&items);
+        plan(&Client::new(&destination, &NoData)?, Input::Saved(&import.selection), &options)?
+            .items;
+    let Assessment { placement, open_decisions } =
+        progress::during("simulating the import", || {
+            import.assess(&items, |request| super::plan::fetch(&destination, request))
+        });
+    let Import { selection, others, findings, .. } = import;
     let result = json!({"findings": findings.to_json(), "decisions": open_decisions});
-    let report = open_decisions
-        .iter()
-        .fold(findings.format(), |report, decision| format!("{report}Note: {decision}.\n"));
+    let report = open_decisions.iter().fold(format_findings(&findings), |report, decision| {
+        format!("{report}Note: {decision}.\n")
+    });
     if namespaces.is_empty() {
         return output::print_result(
             &result,
             report + "Nothing was copied. To copy namespaces, add their names to the command.",
         );
     }
-    progress::note(if run.dry_run { report } else { findings.format() });
+    progress::note(if run.dry_run { report } else { format_findings(&findings) });
     if !run.dry_run {
         check_obstacles(arguments, &open_decisions, &findings, &items)?;
     }
     let outcome = if arguments.volumes {
-        let copier =
-            volumes::Copier::new([&source, &destination], arguments, &contents.others, placement)?;
+        let copier = volumes::Copier::new([&source, &destination], arguments, &others, placement)?;
         let outcome = copier.helpers.clean_up_on_signal(|| {
             run.restore_objects(
                 &Client::new(&destination, &copier)?,
@@ -186,9 +156,7 @@ fn check_obstacles(
 /// Returns clients for the source and the destination.
 fn connect(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<[Api; 2]> {
     let ImportArgs { from, from_context, namespaces, .. } = arguments;
-    if let Some(name) =
-        namespaces.iter().find(|name| source::SYSTEM_NAMESPACES.contains(&name.as_str()))
-    {
+    if let Some(name) = namespaces.iter().find(|name| SYSTEM_NAMESPACES.contains(&name.as_str())) {
         return Err(ExitReason::Usage.because(format!(
             "{name} belongs to the source cluster; name a workload as kube-system/NAME, or apply your own objects from it with kubectl"
         )));
@@ -197,28 +165,28 @@ fn connect(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<[Api; 2]> {
         .and_then(Api::new)
         .context("--from")?;
     let destination = arguments.cluster.api(dir)?;
-    if !namespaces.is_empty() && source::is_same_cluster(&source, &destination)? {
+    if !namespaces.is_empty() && read::is_same_cluster(&source, &destination)? {
         return Err(ExitReason::Usage.because("--from names the destination itself; choose the destination with --context or --kubeconfig"));
     }
     Ok([source, destination])
 }
 
-/// Adapts the source's objects to the destination's `existing` ones, and runs the checks that need no simulation.
-/// Returns the Ingress and Gateway classes that Podium's gateway takes over from another controller.
-fn prepare(
-    source_contents: &mut source::Contents,
-    existing: &Objects,
-    user_choices: ImportChoices<'_>,
-    findings: &mut Findings,
-) -> Vec<Takeover> {
-    let takeovers = classes::choose_controllers(source_contents, existing, user_choices, findings);
-    gateways::adapt_all(source_contents, &takeovers, findings);
-    access_policies::add_all(source_contents, user_choices, &takeovers, findings);
-    protection::check(source_contents, existing, user_choices, &takeovers, findings);
-    shared_hosts::check(source_contents, existing, user_choices, &takeovers, findings);
-    shared_hosts::share(source_contents, existing, &takeovers, findings);
-    route_inputs::add_all(source_contents, existing, &takeovers, findings);
-    adapt::apply(source_contents, existing, findings);
-    checks::check(source_contents, existing, findings);
-    takeovers
+fn format_findings(findings: &Findings) -> String {
+    let table = if findings.list_rows().next().is_none() {
+        String::new()
+    } else {
+        output::format_rows(["NAMESPACE", "OBJECT", "RESULT", "DETAIL"], findings.list_rows())
+    };
+    let mut report = format!("{table}{} objects need no change.\n", findings.unchanged);
+    if !findings.manifests.is_empty() {
+        report += "In your manifests, put these in place of the policies that they replace:\n";
+        for manifest in &findings.manifests {
+            // JSON is valid YAML.
+            let text =
+                serde_saphyr::to_string(manifest).unwrap_or_else(|_| format!("{manifest}\n"));
+            report += &format!("---\n{text}");
+        }
+        report += "---\n";
+    }
+    report
 }

@@ -100,3 +100,74 @@ impl Helper<'_, '_> {
         self.start(script, Input::None)?.wait()
     }
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+    use std::path::Path;
+
+    use podium_volume_files::{Packer, clear_attributes, unpack};
+
+    use super::{LIST_FILES, REMOVE_FILES, Tool};
+    use crate::cluster::import::files::WHOLE_VOLUME;
+
+    const FILL: &str = r#"mkdir -p db/empty ..odd; head -c 3000000 /dev/urandom >db/rows; ln db/rows hard; ln -s /missing link; mkfifo fifo
+        truncate -s 8M sparse; echo end >>sparse; truncate -s 20M sparse; : >"$(printf '.a\nb\377')"
+        [ "$(id -u)" != 0 ] || chown -hR 1000680000:999 .; chmod 4750 db/rows; chmod 2770 db; touch -hd '2001-02-03 04:05:06.789' link db ."#;
+
+    fn run(directory: &Path, script: &str) -> String {
+        let output = std::process::Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(directory)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    fn read_stream(directory: &Path) -> Vec<u8> {
+        let mut stream = Vec::new();
+        Packer::new(&mut stream).pack(directory).unwrap();
+        stream
+    }
+
+    #[test]
+    fn podium_and_gnu_tar_copy_everything_and_verify_each_other() {
+        let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let [source, own, by_tar] = directories.each_ref().map(tempfile::TempDir::path);
+        let set_attribute = |value: &[u8]| {
+            rustix::fs::setxattr(
+                source.join("db"),
+                "user.checksum",
+                value,
+                rustix::fs::XattrFlags::empty(),
+            )
+            .unwrap();
+        };
+        run(source, FILL);
+        set_attribute(b"\0\xff");
+        let stream = read_stream(source);
+        assert!(unpack(own, &stream[..stream.len() - 9], WHOLE_VOLUME).is_err());
+        assert_ne!(run(own, LIST_FILES), "");
+        assert_eq!(run(own, &format!("{REMOVE_FILES}; {LIST_FILES}")), "");
+        clear_attributes(own).unwrap();
+        unpack(own, &stream[..], WHOLE_VOLUME).unwrap();
+        let tar = Tool::GnuTar;
+        run(
+            source,
+            &format!(
+                "({}) | (cd {}; {})",
+                tar.format_pack(),
+                by_tar.display(),
+                tar.format_unpack()
+            ),
+        );
+        let digest = run(source, &tar.format_digest());
+        for copy in [own, by_tar] {
+            assert!(read_stream(copy) == stream && run(copy, &tar.format_digest()) == digest);
+            assert!(copy.join("sparse").metadata().unwrap().blocks() < 64);
+        }
+        set_attribute(b"other");
+        assert!(read_stream(source) != stream && run(source, &tar.format_digest()) != digest);
+    }
+}

@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
+use podium_import::Placement;
 use podium_restore::{Item, Objects, RestoreError, State, VolumePlan, workload};
 use podium_types::kind::resources;
 use podium_types::storage::SELECTED_NODE;
@@ -13,7 +14,6 @@ use podium_types::{ObjectKey, object, trash};
 use serde_json::{Value, json};
 
 use super::ImportArgs;
-use super::simulate::Placement;
 use super::tools::{DEFAULT_IMAGE, LIST_FILES, REMOVE_FILES, TAR_IMAGE, Tool};
 use crate::cluster::helper_pod::exec::Input;
 use crate::cluster::helper_pod::{self, Helper, Helpers, format_collection, format_path};

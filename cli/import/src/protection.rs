@@ -9,13 +9,13 @@ use podium_types::{ObjectKey, kinds, object};
 use podium_views::decode;
 use serde_json::Value;
 
-use super::checks::GATEWAY_KINDS;
-use super::classes::{ImportChoices, Takeover, find_gateway_class, list_gateways};
-use super::controller::{
+use crate::checks::GATEWAY_KINDS;
+use crate::classes::{ImportChoices, Takeover, find_gateway_class, list_gateways};
+use crate::controller::{
     Controller, Software, find_private_annotation, read_controller, restricts_all_clients,
 };
-use super::findings::{Findings, Verdict};
-use super::source::Contents;
+use crate::findings::{Findings, Verdict};
+use crate::source::Contents;
 
 /// Parts of the kinds with which network plugins and service meshes restrict the traffic of pods.
 const NETWORK_RULES: [&str; 5] = [
@@ -27,7 +27,7 @@ const NETWORK_RULES: [&str; 5] = [
 ];
 
 /// Adds an `Unprotected` finding for each restriction that an imported object would lose.
-pub(super) fn check(
+pub(crate) fn check(
     contents: &Contents,
     existing: &Objects,
     choices: ImportChoices<'_>,
@@ -201,6 +201,6 @@ fn is_exact(policy: &Value) -> bool {
         && items(spec, "targetSelectors").iter().all(is_local)
 }
 
-pub(super) fn is_network_rule(object: &Value) -> bool {
+pub(crate) fn is_network_rule(object: &Value) -> bool {
     NETWORK_RULES.iter().any(|part| text(object, "kind").contains(part))
 }

@@ -6,13 +6,13 @@ use podium_types::object::{items, text};
 use podium_types::{ObjectKey, object, trash};
 use serde_json::Value;
 
-use super::findings::{Findings, Verdict};
-use super::source::Contents;
+use crate::findings::{Findings, Verdict};
+use crate::source::Contents;
 
 /// Compares the destination's `existing` objects with this import, and reports those that only the destination has.
 /// Annotates the imported objects with the source cluster's ID, and returns the objects of earlier imports that the
 /// source no longer has.
-pub(super) fn compare(
+pub(crate) fn compare(
     contents: &mut Contents,
     existing: &Objects,
     findings: &mut Findings,

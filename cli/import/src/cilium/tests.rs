@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::super::tests::import;
+use crate::tests::import;
 
 const DESTINATION: &str = "nodes /n1: {spec: {podCIDRs: [10.244.3.0/24]}, status: {addresses: [{address: 192.168.1.5}, {address: n1}]}}
 endpoints default/kubernetes: {subsets: [{addresses: [{ip: 192.168.1.5}]}]}";

@@ -9,14 +9,14 @@ use podium_types::object::{items, text};
 use podium_types::{LabelSelector, ObjectKey, object};
 use serde_json::Value;
 
-use super::controller::Controller;
-use super::source::{RELEASE_NAMESPACE, find_definition, list_granted_groups};
+use crate::controller::Controller;
+use crate::source::{RELEASE_NAMESPACE, find_definition, list_granted_groups};
 
 const RELEASE_NAME: &str = "meta.helm.sh/release-name";
 
 /// Returns the keys of the workload `name` in `kube-system` and of the objects that it needs, or `None` if the source
 /// has no such workload.
-pub(super) fn select(objects: &Objects, name: &str) -> Option<BTreeSet<ObjectKey>> {
+pub(crate) fn select(objects: &Objects, name: &str) -> Option<BTreeSet<ObjectKey>> {
     let kinds = [resources::DEPLOYMENTS, resources::DAEMON_SETS, resources::STATEFUL_SETS];
     let (key, owner) = kinds
         .into_iter()

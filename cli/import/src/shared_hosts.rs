@@ -11,10 +11,10 @@ use podium_types::object::{items, text};
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
-use super::classes::{ImportChoices, Takeover};
-use super::controller::{TRAEFIK_GROUPS, read_controller};
-use super::findings::{Findings, Verdict};
-use super::source::Contents;
+use crate::classes::{ImportChoices, Takeover};
+use crate::controller::{TRAEFIK_GROUPS, read_controller};
+use crate::findings::{Findings, Verdict};
+use crate::source::Contents;
 
 /// The gateway orders paths by their length instead.
 const PRIORITY: &str = "traefik.ingress.kubernetes.io/router.priority";
@@ -22,7 +22,7 @@ const SHARED_WITH: &str = "gateway.podium.dev/shared-with";
 
 /// Annotates each Ingress that the gateway takes over with the other namespaces whose imported Ingresses use its hosts,
 /// so that the gateway lets them share these hosts.
-pub(super) fn share(
+pub(crate) fn share(
     contents: &mut Contents,
     existing: &Objects,
     takeovers: &[Takeover],
@@ -71,7 +71,7 @@ pub(super) fn share(
 /// Reports each imported route that would get the requests of another route for the same host, because that other route
 /// is not imported, loses its priority or loses its aliases. The other route counts even without annotations: the
 /// controller's settings may restrict it, or it may be the login of other routes.
-pub(super) fn check(
+pub(crate) fn check(
     contents: &Contents,
     existing: &Objects,
     choices: ImportChoices<'_>,

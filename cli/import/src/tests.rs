@@ -1,12 +1,12 @@
-//! Tests of what an import selects, changes and reports, and of the tools that copy files.
+//! Tests of what an import selects, changes and reports.
 
-use podium_restore::Objects;
+use podium_restore::{Objects, RestoreError, State};
 use podium_types::{GroupResource, object};
 use serde_json::{Value, json};
 
-use super::findings::Findings;
-use super::source::Contents;
-use super::{ImportChoices, earlier, prepare, system_workload};
+use crate::findings::Findings;
+use crate::source::Contents;
+use crate::{ImportChoices, adapt_and_check, earlier, system_workload};
 
 const BUILT_IN: &str =
     "ingressclasses.networking.k8s.io /podium: {spec: {controller: podium.dev/gateway},
@@ -18,7 +18,7 @@ const ROUTE: &str = "httproutes.gateway.networking.k8s.io shop/web: {kind: HTTPR
 gateways.gateway.networking.k8s.io edge/main: {kind: Gateway}";
 
 /// Parses lines of the form `RESOURCE NAMESPACE/NAME: OBJECT`.
-pub(super) fn parse(text: &str) -> Objects {
+pub(crate) fn parse(text: &str) -> Objects {
     let objects: serde_json::Map<String, Value> =
         serde_saphyr::from_str(&format!("namespaces /shop: {{}}\n{text}")).unwrap();
     let complete = |(key, mut object): (String, Value)| {
@@ -34,7 +34,7 @@ pub(super) fn parse(text: &str) -> Objects {
 }
 
 /// Returns the imported objects by name, and the report.
-pub(super) fn import(source: &[&str], existing: &str) -> (Value, String) {
+pub(crate) fn import(source: &[&str], existing: &str) -> (Value, String) {
     import_with(source, existing, ImportChoices::default())
 }
 
@@ -44,8 +44,8 @@ fn import_with(source: &[&str], existing: &str, choices: ImportChoices<'_>) -> (
     let mut contents = Contents::select(all, &["shop".to_owned()], &parts);
     let mut findings = Findings::default();
     let existing = parse(&format!("{BUILT_IN}\n{existing}"));
-    super::cilium::translate_all(&mut contents, &existing, choices, &mut findings);
-    let takeovers = prepare(&mut contents, &existing, choices, &mut findings);
+    crate::cilium::translate_all(&mut contents, &existing, choices, &mut findings);
+    let takeovers = adapt_and_check(&mut contents, &existing, choices, &mut findings);
     let refusals: Vec<String> =
         takeovers.iter().filter_map(|takeover| takeover.conclude(&mut findings)).collect();
     (
@@ -246,77 +246,6 @@ fn custom_object_needs_a_controller() {
 clusterrolebindings.rbac.authorization.k8s.io /unsealer: {roleRef: {name: unsealer}, subjects: [{namespace: ops, name: default}]}
 clusterroles.rbac.authorization.k8s.io /unsealer: {rules: [{apiGroups: [bitnami.com]}]}";
     assert_eq!(import(&sealed, controller).1, "");
-}
-
-#[cfg(target_os = "linux")]
-mod files {
-    use std::os::unix::fs::MetadataExt as _;
-    use std::path::Path;
-
-    use super::super::tools::{LIST_FILES, REMOVE_FILES, Tool};
-    use podium_volume_files::{Packer, clear_attributes, unpack};
-
-    const FILL: &str = r#"mkdir -p db/empty ..odd; head -c 3000000 /dev/urandom >db/rows; ln db/rows hard; ln -s /missing link; mkfifo fifo
-        truncate -s 8M sparse; echo end >>sparse; truncate -s 20M sparse; : >"$(printf '.a\nb\377')"
-        [ "$(id -u)" != 0 ] || chown -hR 1000680000:999 .; chmod 4750 db/rows; chmod 2770 db; touch -hd '2001-02-03 04:05:06.789' link db ."#;
-
-    fn run(directory: &Path, script: &str) -> String {
-        let output = std::process::Command::new("sh")
-            .args(["-ec", script])
-            .current_dir(directory)
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{script}: {output:?}");
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    }
-
-    fn read_stream(directory: &Path) -> Vec<u8> {
-        let mut stream = Vec::new();
-        Packer::new(&mut stream).pack(directory).unwrap();
-        stream
-    }
-
-    #[test]
-    fn podium_and_gnu_tar_copy_everything_and_verify_each_other() {
-        let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let [source, own, by_tar] = directories.each_ref().map(tempfile::TempDir::path);
-        let set_attribute = |value: &[u8]| {
-            rustix::fs::setxattr(
-                source.join("db"),
-                "user.checksum",
-                value,
-                rustix::fs::XattrFlags::empty(),
-            )
-            .unwrap();
-        };
-        run(source, FILL);
-        set_attribute(b"\0\xff");
-        let stream = read_stream(source);
-        assert!(
-            unpack(own, &stream[..stream.len() - 9], super::super::files::WHOLE_VOLUME).is_err()
-        );
-        assert_ne!(run(own, LIST_FILES), "");
-        assert_eq!(run(own, &format!("{REMOVE_FILES}; {LIST_FILES}")), "");
-        clear_attributes(own).unwrap();
-        unpack(own, &stream[..], super::super::files::WHOLE_VOLUME).unwrap();
-        let tar = Tool::GnuTar;
-        run(
-            source,
-            &format!(
-                "({}) | (cd {}; {})",
-                tar.format_pack(),
-                by_tar.display(),
-                tar.format_unpack()
-            ),
-        );
-        let digest = run(source, &tar.format_digest());
-        for copy in [own, by_tar] {
-            assert!(read_stream(copy) == stream && run(copy, &tar.format_digest()) == digest);
-            assert!(copy.join("sparse").metadata().unwrap().blocks() < 64);
-        }
-        set_attribute(b"other");
-        assert!(read_stream(source) != stream && run(source, &tar.format_digest()) != digest);
-    }
 }
 
 #[test]
@@ -559,4 +488,20 @@ fn load_balancer_of_a_skipped_controller_leaves_its_address_to_the_class() {
     let (objects, report) = import_with(&[INGRESS, &controller, service], "", choices);
     assert!(objects["front"].is_null() && report.contains("service/front not copied"), "{report}");
     assert_eq!(objects["nginx"]["metadata"]["annotations"]["podium.dev/addresses"], "192.0.2.1");
+}
+
+#[test]
+fn item_that_cannot_be_decoded_is_reported_with_its_path() {
+    let objects = parse("services shop/web: {spec: {ports: [{port: http}]}}");
+    let (key, service) = objects.iter().find(|(key, _)| key.name == "web").unwrap();
+    let field = podium_views::check(&key.resource, service).unwrap_err();
+    let error = RestoreError::Unreadable { object: "the saved service/web".to_owned(), field };
+    let mut findings = Findings::default();
+    findings.add_undecodable([(key, &State::Failed(error))]);
+    let rows: Vec<_> = findings.list_rows().map(|row| row.join(" ")).collect();
+    let [row] = &rows[..] else { panic!("{rows:?}") };
+    assert!(
+        row.starts_with("shop service/web not copied") && row.contains("spec.ports[0].port"),
+        "{row}"
+    );
 }

@@ -1,6 +1,7 @@
 //! Runs the planned objects through the destination's admission, scheduler and route builder, on a copy of its state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use podium_diagnostics::plan::{PlanReport, PlanRequest};
 use podium_restore::{
@@ -11,10 +12,8 @@ use podium_types::object::text;
 use podium_types::{ObjectKey, gateway, object, pause, reservation, trash};
 use serde_json::{Value, json};
 
-use super::checks::find_add_on;
-use super::findings::{Findings, Verdict};
-use crate::cluster::plan;
-use crate::connect::Api;
+use crate::checks::find_add_on;
+use crate::findings::{Findings, Verdict};
 
 /// Below the API server's limit for a request body.
 const REQUEST_BYTES: usize = 2 << 20;
@@ -23,13 +22,13 @@ const VALUE_BYTES: usize = 32 << 10;
 
 /// Where the workloads of claims can run.
 #[derive(Default)]
-pub(super) struct Placement {
+pub struct Placement {
     /// The node of each claim's pod, by `namespace/name`.
-    pub(super) nodes: BTreeMap<String, String>,
+    pub nodes: BTreeMap<String, String>,
     /// The workloads with pods that get no node.
-    pub(super) unplaced: BTreeSet<ObjectKey>,
+    pub unplaced: BTreeSet<ObjectKey>,
     /// The pod template of a workload that uses each claim.
-    pub(super) templates: BTreeMap<ObjectKey, Value>,
+    pub templates: BTreeMap<ObjectKey, Value>,
 }
 
 /// An object as it is simulated.
@@ -39,7 +38,11 @@ struct Probe<'a> {
 }
 
 /// Simulates the creation of the items, records the findings, and returns where the claims' workloads would run.
-pub(super) fn run(api: &Api, items: &[Item], findings: &mut Findings) -> Placement {
+pub(crate) fn run<E: Display>(
+    items: &[Item],
+    findings: &mut Findings,
+    fetch_plan: impl Fn(&PlanRequest) -> Result<PlanReport, E>,
+) -> Placement {
     let is_simulated = |item: &&Item| {
         !matches!(item.state, State::Excluded | State::Failed(_))
             && !trash::is_history(&item.key.resource, &item.original)
@@ -68,7 +71,7 @@ pub(super) fn run(api: &Api, items: &[Item], findings: &mut Findings) -> Placeme
     }
     for batch in split(&probes) {
         let objects = batch.iter().map(|probe| probe.object.clone()).collect();
-        match plan::fetch(api, &PlanRequest::Import { objects }) {
+        match fetch_plan(&PlanRequest::Import { objects }) {
             Ok(report) => record(&batch, report, findings, &mut placement),
             Err(error) => {
                 for probe in &batch {

@@ -13,15 +13,15 @@ use podium_types::{ObjectKey, object};
 use podium_views::{Reference, decode};
 use serde_json::{Value, json};
 
-use super::findings::{Findings, Verdict, describe_undecodable};
-use super::source::Contents;
+use crate::findings::{Findings, Verdict, describe_undecodable};
+use crate::source::Contents;
 
 /// Parts of the finalizers that nothing would remove here.
 const FOREIGN_FINALIZERS: [&str; 4] =
     ["service.kubernetes.io/load-balancer-cleanup", ".cattle.io/", ".k8s.aws/", "gke.io/"];
 
 /// Adapts the selected objects to the destination, and records each change as a finding.
-pub(super) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut Findings) {
+pub(crate) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut Findings) {
     remove_generated_endpoints(contents);
     remove_dangling_bindings(contents, existing, findings);
     let was_imported = |(_, object): &(&ObjectKey, &Value)| {

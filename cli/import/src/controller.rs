@@ -14,13 +14,13 @@ use podium_types::{ObjectKey, namespace, object};
 use podium_views::{Container, decode};
 use serde_json::Value;
 
-use super::findings::describe_undecodable;
-use super::source::Contents;
-pub(super) use address::find_private_annotation;
-pub(super) use traefik::{GROUPS as TRAEFIK_GROUPS, restricts_all_clients};
+use crate::findings::describe_undecodable;
+use crate::source::Contents;
+pub(crate) use address::find_private_annotation;
+pub(crate) use traefik::{GROUPS as TRAEFIK_GROUPS, restricts_all_clients};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Software {
+pub(crate) enum Software {
     Nginx,
     Traefik,
     Envoy,
@@ -28,23 +28,23 @@ pub(super) enum Software {
 
 /// What the gateway needs to stand in for a controller.
 #[derive(Default)]
-pub(super) struct Settings {
-    pub(super) annotations: BTreeMap<String, String>,
+pub(crate) struct Settings {
+    pub(crate) annotations: BTreeMap<String, String>,
     /// Settings that may restrict access, and that the gateway lacks.
-    pub(super) lost_rules: BTreeSet<String>,
+    pub(crate) lost_rules: BTreeSet<String>,
     /// Other settings without which requests would fail.
-    pub(super) lost_features: BTreeSet<String>,
+    pub(crate) lost_features: BTreeSet<String>,
     /// Tuning, logging and the like.
-    pub(super) ignored: BTreeSet<String>,
+    pub(crate) ignored: BTreeSet<String>,
     /// Whether it takes the client's address from a header.
-    pub(super) trusts_proxies: bool,
-    pub(super) uses_proxy_protocol: bool,
+    pub(crate) trusts_proxies: bool,
+    pub(crate) uses_proxy_protocol: bool,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Controller<'a> {
-    pub(super) key: &'a ObjectKey,
-    pub(super) software: Software,
+pub(crate) struct Controller<'a> {
+    pub(crate) key: &'a ObjectKey,
+    pub(crate) software: Software,
     workload: &'a Value,
     /// A tree, so that a controller is recognized even if its container cannot be decoded.
     container: &'a Value,
@@ -52,7 +52,7 @@ pub(super) struct Controller<'a> {
 
 impl Software {
     /// Recognizes a class by its controller, or by its name if it has no object.
-    pub(super) fn identify(key: &ObjectKey, class: Option<&Value>) -> Option<Self> {
+    pub(crate) fn identify(key: &ObjectKey, class: Option<&Value>) -> Option<Self> {
         match class.map_or(key.name.as_str(), read_controller) {
             "nginx" | "k8s.io/ingress-nginx" => Some(Self::Nginx),
             "traefik" | "traefik.io/ingress-controller" | "traefik.io/gateway-controller" => {
@@ -83,7 +83,7 @@ impl Software {
 }
 
 impl<'a> Controller<'a> {
-    pub(super) fn read((key, workload): (&'a ObjectKey, &'a Value)) -> Option<Self> {
+    pub(crate) fn read((key, workload): (&'a ObjectKey, &'a Value)) -> Option<Self> {
         if ![resources::DEPLOYMENTS, resources::DAEMON_SETS, resources::STATEFUL_SETS]
             .contains(&key.resource)
         {
@@ -96,7 +96,7 @@ impl<'a> Controller<'a> {
     }
 
     /// Whether the controller serves a class. An empty name stands for the Ingresses without a class.
-    pub(super) fn serves(&self, key: &ObjectKey, class: Option<&Value>) -> bool {
+    pub(crate) fn serves(&self, key: &ObjectKey, class: Option<&Value>) -> bool {
         let has_software = Software::identify(key, class) == Some(self.software);
         match self.software {
             Software::Envoy => has_software,
@@ -122,12 +122,12 @@ impl<'a> Controller<'a> {
     }
 
     /// Whether it is meant for this class. Two installations of ingress-nginx often have the same `--controller-class`.
-    pub(super) fn names_class(&self, name: &str) -> bool {
+    pub(crate) fn names_class(&self, name: &str) -> bool {
         self.read_flag("--ingress-class") == Some(name)
     }
 
     /// The argument of `podium import` that selects it.
-    pub(super) fn format_argument(&self) -> String {
+    pub(crate) fn format_argument(&self) -> String {
         let ObjectKey { namespace, name, .. } = self.key;
         if namespace == namespace::SYSTEM {
             format!("{namespace}/{name}")
@@ -136,7 +136,7 @@ impl<'a> Controller<'a> {
         }
     }
 
-    pub(super) fn read_settings(&self, contents: &Contents, class: &str) -> Settings {
+    pub(crate) fn read_settings(&self, contents: &Contents, class: &str) -> Settings {
         let mut settings = Settings::default();
         let read_configuration = match self.software {
             Software::Nginx => nginx::read,
@@ -154,7 +154,7 @@ impl<'a> Controller<'a> {
     }
 
     /// Lists the ConfigMaps and the Secret that its flags name.
-    pub(super) fn list_references(&self) -> Vec<ObjectKey> {
+    pub(crate) fn list_references(&self) -> Vec<ObjectKey> {
         let config_maps = ["--configmap", "--tcp-services-configmap", "--udp-services-configmap"]
             .map(|flag| (resources::CONFIG_MAPS, flag));
         let flags =
@@ -165,7 +165,7 @@ impl<'a> Controller<'a> {
     }
 
     /// Returns the port on which its Service exposes each port of its container.
-    pub(super) fn map_ports(&self, contents: &Contents) -> BTreeMap<u64, u64> {
+    pub(crate) fn map_ports(&self, contents: &Contents) -> BTreeMap<u64, u64> {
         let find_number = |target: &Value| {
             let mut declared = items(self.container, "ports").iter();
             let named = declared.find(|port| target.is_string() && port["name"] == *target);
@@ -180,12 +180,12 @@ impl<'a> Controller<'a> {
             .collect()
     }
 
-    pub(super) fn is_selected_by(&self, service: &Value) -> bool {
+    pub(crate) fn is_selected_by(&self, service: &Value) -> bool {
         workload::is_selected_by(self.workload, service)
     }
 
     /// Whether its pods take port 80 or 443 of their nodes, or may do so.
-    pub(super) fn uses_node_ports(&self) -> bool {
+    pub(crate) fn uses_node_ports(&self) -> bool {
         let Ok(Container { ports, .. }) = decode(self.container) else { return true };
         workload::find_template(self.workload)["spec"]["hostNetwork"] == true
             || ports.iter().any(|port| matches!(port.host_port, Some(80 | 443)))
@@ -207,7 +207,7 @@ impl<'a> Controller<'a> {
     }
 }
 
-pub(super) fn read_controller(class: &Value) -> &str {
+pub(crate) fn read_controller(class: &Value) -> &str {
     class["spec"]["controller"].as_str().unwrap_or_else(|| text(&class["spec"], "controllerName"))
 }
 

@@ -9,10 +9,10 @@ use podium_types::object::{items, text};
 use podium_types::{ObjectKey, object};
 use serde_json::{Map, Value, json};
 
-use super::classes::{ImportChoices, Takeover};
-use super::controller::TRAEFIK_GROUPS;
-use super::findings::{Findings, Verdict};
-use super::source::Contents;
+use crate::classes::{ImportChoices, Takeover};
+use crate::controller::TRAEFIK_GROUPS;
+use crate::findings::{Findings, Verdict};
+use crate::source::Contents;
 
 /// The most chains that a Middleware may be nested in.
 const CHAIN_DEPTH_MAX: usize = 4;
@@ -20,7 +20,7 @@ const CHAIN_DEPTH_MAX: usize = 4;
 const TARGETS_MAX: usize = 64;
 
 /// Adds the AccessPolicies for the Gateways and routes that the gateway takes over.
-pub(super) fn add_all(
+pub(crate) fn add_all(
     contents: &mut Contents,
     choices: ImportChoices<'_>,
     takeovers: &[Takeover],

@@ -18,9 +18,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::classes::ImportChoices;
-use super::findings::{Findings, Verdict};
-use super::source::Contents;
+use crate::classes::ImportChoices;
+use crate::findings::{Findings, Verdict};
+use crate::source::Contents;
 use rules::{Addresses, Direction, RuleTranslator};
 use selectors::{Selector, UnknownLabel};
 
@@ -79,7 +79,7 @@ struct Translation {
 }
 
 /// Replaces the policies that apply to the imported namespaces. `existing` are the destination's objects.
-pub(super) fn translate_all(
+pub(crate) fn translate_all(
     contents: &mut Contents,
     existing: &Objects,
     choices: ImportChoices<'_>,

@@ -12,29 +12,29 @@ use podium_types::object::{items, text};
 use podium_types::{ObjectKey, namespace, object};
 use serde_json::{Value, json};
 
-use super::controller::{Controller, Settings, Software, read_controller};
-use super::findings::{Findings, Verdict};
-use super::gateways;
-use super::source::{Contents, RELEASE_NAMESPACE};
+use crate::controller::{Controller, Settings, Software, read_controller};
+use crate::findings::{Findings, Verdict};
+use crate::gateways;
+use crate::source::{Contents, RELEASE_NAMESPACE};
 
 const SOURCE_RULES: [&str; 3] =
     ["allowlist-source-range", "denylist-source-range", "whitelist-source-range"];
 
 /// What the user has chosen.
 #[derive(Clone, Copy, Default)]
-pub(super) struct ImportChoices<'a> {
-    pub(super) skip: &'a [Selector],
+pub struct ImportChoices<'a> {
+    pub skip: &'a [Selector],
     /// The classes that the gateway serves even if it cannot do so in full.
-    pub(super) take_over: &'a [String],
+    pub take_over: &'a [String],
 }
 
 /// A class that passes from another controller to the gateway.
-pub(super) struct Takeover {
-    pub(super) class: ObjectKey,
+pub(crate) struct Takeover {
+    pub(crate) class: ObjectKey,
     /// Its imported Ingresses, Gateways and routes.
-    pub(super) routes: Vec<ObjectKey>,
+    pub(crate) routes: Vec<ObjectKey>,
     /// The port on which clients reached each port of its controller's pods.
-    pub(super) public_ports: BTreeMap<u64, u64>,
+    pub(crate) public_ports: BTreeMap<u64, u64>,
     /// The arguments that would import its controllers instead.
     alternatives: BTreeSet<String>,
     obstacles: BTreeSet<String>,
@@ -52,7 +52,7 @@ struct Planner<'a> {
 }
 
 impl ImportChoices<'_> {
-    pub(super) fn skips(&self, key: &ObjectKey) -> bool {
+    pub(crate) fn skips(&self, key: &ObjectKey) -> bool {
         self.skip.iter().any(|selector| selector.matches(key))
     }
 }
@@ -60,7 +60,7 @@ impl ImportChoices<'_> {
 /// Decides which controller serves each IngressClass and GatewayClass of the imported routes, and adds the classes to
 /// the import. Returns those that Podium's gateway takes over from another controller. `existing` has the destination's
 /// objects.
-pub(super) fn choose_controllers(
+pub(crate) fn choose_controllers(
     source: &mut Contents,
     existing: &Objects,
     user_choices: ImportChoices<'_>,
@@ -136,7 +136,7 @@ fn assign_default_class(contents: &mut Contents) {
     }
 }
 
-pub(super) fn list_gateways<'a>(
+pub(crate) fn list_gateways<'a>(
     contents: &'a Contents,
     route: &'a Value,
 ) -> impl Iterator<Item = &'a Value> {
@@ -146,7 +146,7 @@ pub(super) fn list_gateways<'a>(
     })
 }
 
-pub(super) fn find_gateway_class(gateway: &Value) -> ObjectKey {
+pub(crate) fn find_gateway_class(gateway: &Value) -> ObjectKey {
     ObjectKey::new(GATEWAY_CLASSES, "", text(&gateway["spec"], "gatewayClassName"))
 }
 
@@ -439,7 +439,7 @@ impl<'a> Planner<'a> {
 impl Takeover {
     /// Adds a finding for each setting or route of this class that the gateway cannot take over. If there is one and
     /// the user has not chosen the takeover, returns a message with the user's options.
-    pub(super) fn conclude(&self, findings: &mut Findings) -> Option<String> {
+    pub(crate) fn conclude(&self, findings: &mut Findings) -> Option<String> {
         let mut obstacles = self.obstacles.clone();
         let refused = self.routes.iter().filter(|route| findings.refused_routes.contains(route));
         obstacles
@@ -484,7 +484,7 @@ fn build_class(key: &ObjectKey, original: Option<&Value>, settings: &Settings) -
     class
 }
 
-pub(super) fn to_settings_key() -> ObjectKey {
+pub fn to_settings_key() -> ObjectKey {
     ObjectKey::new(resources::CONFIG_MAPS, namespace::SYSTEM, gateway::SETTINGS)
 }
 

@@ -16,9 +16,9 @@ use podium_types::volume_driver;
 use podium_types::{GroupResource, ObjectKey, kinds, namespace, object, trash};
 use serde_json::Value;
 
-use super::controller::{Controller, Software, TRAEFIK_GROUPS};
-use super::findings::{Findings, Verdict};
-use super::source::{Contents, find_definition, list_granted_groups};
+use crate::controller::{Controller, Software, TRAEFIK_GROUPS};
+use crate::findings::{Findings, Verdict};
+use crate::source::{Contents, find_definition, list_granted_groups};
 
 /// Parts of image names, with the feature that makes them unnecessary.
 const ADD_ONS: [(&str, &str); 6] = [
@@ -29,7 +29,7 @@ const ADD_ONS: [(&str, &str); 6] = [
     ("metrics-server", "the metrics API"),
     ("flannel kube-proxy calico/node cilium/cilium", "the pod network"),
 ];
-pub(super) const GATEWAY_KINDS: [GroupResource; 9] = [
+pub(crate) const GATEWAY_KINDS: [GroupResource; 9] = [
     BACKEND_TLS_POLICIES,
     GATEWAY_CLASSES,
     GATEWAYS,
@@ -51,7 +51,7 @@ const NETWORK_ANNOTATIONS: [&str; 6] = [
 ];
 
 /// Adds findings for imported objects that cannot work or are replaced, and for related objects that stay behind.
-pub(super) fn check(contents: &Contents, existing: &Objects, findings: &mut Findings) {
+pub(crate) fn check(contents: &Contents, existing: &Objects, findings: &mut Findings) {
     check_node_ports(contents, existing, findings);
     check_imported(contents, existing, findings);
     check_left_behind(contents, existing, findings);
@@ -211,7 +211,7 @@ fn list_controlled_groups<'a>(contents: &'a Contents, existing: &'a Objects) -> 
 }
 
 /// Returns the built-in feature that replaces a workload.
-pub(super) fn find_add_on(object: &Value) -> Option<&'static str> {
+pub(crate) fn find_add_on(object: &Value) -> Option<&'static str> {
     let containers = items(&workload::find_template(object)["spec"], "containers");
     let runs =
         |part: &str| containers.iter().any(|container| text(container, "image").contains(part));

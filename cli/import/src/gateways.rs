@@ -15,15 +15,15 @@ use podium_types::object::{items, text};
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
-use super::classes::{Takeover, find_gateway_class, list_gateways};
-use super::controller::Settings;
-use super::findings::{Findings, Verdict};
-use super::source::Contents;
+use crate::classes::{Takeover, find_gateway_class, list_gateways};
+use crate::controller::Settings;
+use crate::findings::{Findings, Verdict};
+use crate::source::Contents;
 
 type Annotations = BTreeMap<String, String>;
 
 /// Turns the settings of a controller, which are those of an IngressClass, into those of a GatewayClass.
-pub(super) fn adapt_class_settings(contents: &Contents, key: &ObjectKey, settings: &mut Settings) {
+pub(crate) fn adapt_class_settings(contents: &Contents, key: &ObjectKey, settings: &mut Settings) {
     let annotations = &mut settings.annotations;
     // A listener names its own certificate.
     annotations.remove(DEFAULT_CERTIFICATE);
@@ -74,7 +74,7 @@ fn is_attached(policy: &Value, target: &Value) -> bool {
 }
 
 /// Whether a SecurityPolicy of a route or of its Gateways has rules for client addresses.
-pub(super) fn checks_sources(contents: &Contents, route: &Value) -> bool {
+pub(crate) fn checks_sources(contents: &Contents, route: &Value) -> bool {
     let policies = contents.iter_all().map(|(_, policy)| policy);
     let mut restricting = policies.filter(|policy| {
         let mut rules = items(&policy["spec"]["authorization"], "rules").iter();
@@ -127,7 +127,7 @@ fn read_parameters(contents: &Contents, reference: &Value, namespace: &str) -> O
 }
 
 /// Adapts the imported Gateways of the classes that the gateway takes over.
-pub(super) fn adapt_all(contents: &mut Contents, takeovers: &[Takeover], findings: &mut Findings) {
+pub(crate) fn adapt_all(contents: &mut Contents, takeovers: &[Takeover], findings: &mut Findings) {
     for takeover in takeovers {
         for key in takeover.routes.iter().filter(|key| key.resource == GATEWAYS) {
             let mut gateway = contents.objects[key].clone();

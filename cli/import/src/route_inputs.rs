@@ -7,13 +7,13 @@ use podium_types::gateway::{GROUP, INGRESS_INPUTS, REFERENCE_GRANTS, class, is_g
 use podium_types::{ObjectKey, namespace};
 use serde_json::json;
 
-use super::classes::Takeover;
-use super::findings::{Findings, Verdict};
-use super::source::Contents;
+use crate::classes::Takeover;
+use crate::findings::{Findings, Verdict};
+use crate::source::Contents;
 
 /// Adds to the import what the classes that the gateway takes over need: their default certificates, and the objects in
 /// other namespaces that their Ingresses name in annotations. Each of the latter gets a ReferenceGrant.
-pub(super) fn add_all(
+pub(crate) fn add_all(
     contents: &mut Contents,
     existing: &Objects,
     takeovers: &[Takeover],

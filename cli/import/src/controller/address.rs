@@ -8,9 +8,9 @@ use podium_types::{GroupResource, ObjectKey, object};
 use podium_views::{Container, Decode, NetworkPolicy, Peer, PolicyPort, PortRef, Service, decode};
 use serde_json::Value;
 
-use super::super::findings::describe_undecodable;
-use super::super::protection::is_network_rule;
 use super::{Contents, Controller, Settings};
+use crate::findings::describe_undecodable;
+use crate::protection::is_network_rule;
 
 /// The ends of the annotations with which a Service requests an address.
 const ADDRESS_REQUESTS: [&str; 4] =
@@ -208,7 +208,7 @@ fn find_annotation<'a>(service: &'a Service, ends: &[&str]) -> Option<&'a str> {
     service.metadata.annotations.iter().find(is_wanted).map(|(_, value)| value.as_str())
 }
 
-pub(in crate::cluster::import) fn find_private_annotation(service: &Service) -> Option<&str> {
+pub(crate) fn find_private_annotation(service: &Service) -> Option<&str> {
     if service.spec.r#type != "LoadBalancer" {
         return None;
     }
