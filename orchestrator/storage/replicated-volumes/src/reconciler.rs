@@ -51,6 +51,8 @@ pub struct VolumeReconciler {
     timings: Timings,
     store: Store,
     history: Option<ReplicaHistory>,
+    /// Whether `history` only repeats the record of a suspended volume, because the node had none that it could read.
+    is_history_lost: bool,
     in_flight: InFlight,
     file: File,
     session: Session,
@@ -174,6 +176,7 @@ impl VolumeReconciler {
             timings,
             store: Store::default(),
             history: None,
+            is_history_lost: false,
             in_flight: InFlight::default(),
             file: File::default(),
             session: Session::default(),
@@ -379,6 +382,8 @@ impl VolumeReconciler {
         {
             if let Some(own) = record.volume.spec.copy_on(&self.local_node.node) {
                 let saved = if has_planted_bug { None } else { self.history.take() };
+                let is_suspended = record.volume.suspension().is_some();
+                self.is_history_lost = is_suspended && (self.is_history_lost || saved.is_none());
                 self.history =
                     Some(ReplicaHistory::advance(saved, &record.volume, record.revision, own));
             }

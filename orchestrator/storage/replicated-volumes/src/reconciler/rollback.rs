@@ -15,10 +15,11 @@ impl VolumeReconciler {
         Self { history, ..self }
     }
 
-    /// The history to save before the operations of the last [`Self::plan`] start.
+    /// The history to save before the operations of the last [`Self::plan`] start. A lost one is replaced only
+    /// once the volume has resumed, so that a restart does not take the replacement for the node's own knowledge.
     #[must_use]
     pub fn history(&self) -> Option<&ReplicaHistory> {
-        self.history.as_ref()
+        self.history.as_ref().filter(|_| !self.is_history_lost)
     }
 
     /// Suspends the volume, because this machine was rolled back and another replica has writes that it has lost.
@@ -51,15 +52,17 @@ impl VolumeReconciler {
         } else if is_exported {
             operations.disk.push(DiskOperation::Fence);
         }
-        let saved_history = self.history()?;
+        let saved_history = self.history.as_ref()?;
         // A machine that was reinstalled cannot confirm that its earlier replica had no newer writes.
         let awaits_confirmation =
             volume.suspension().is_some_and(|rollback| rollback.newest().is_none());
         if awaits_confirmation && !saved_history.newer && observed.bytes.is_none() {
             return None;
         }
+        // A replica whose history is lost may have any writes, so only an administrator can decide.
+        let may_report = !self.is_history_lost || observed.bytes.is_none();
         let status_with_history = volume.report_history(saved_history);
-        if status_with_history != volume.status {
+        if may_report && status_with_history != volume.status {
             return Some(status_with_history);
         }
         let is_unused = !is_open_here && !is_exported && self.running_operation().is_none();

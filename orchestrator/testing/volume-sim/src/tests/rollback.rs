@@ -162,3 +162,23 @@ fn volume_that_all_machines_confirm_resumes_without_a_full_resync() {
         });
     }
 }
+
+#[test]
+fn replica_whose_history_is_lost_confirms_nothing_and_can_be_chosen() {
+    story(2, |world| {
+        let revision = world.store.revision();
+        fail_over(world);
+        world.harm(1, Fault::PowerCut, 50_000);
+        world.machines[1].history = None;
+        recover_quorum(world, revision);
+        world.placed = Some(0);
+        world.pass(90_000);
+        world.harm(1, Fault::NodeKilled, 1_000);
+        world.pass(30_000);
+        assert!(is_suspended(world) && !runs_on(0)(world));
+
+        choose(world, 1);
+        expect_recovery(world);
+        assert!(world.machines[1].history.is_some());
+    });
+}
