@@ -192,7 +192,14 @@ impl Simulation {
                 self.count("legs given up");
                 self.give_up(node, id);
             }
-            IoHoldOperation::Kill(_) => self.kill_pod(node),
+            IoHoldOperation::Kill(_) => {
+                is_done = self.now >= self.machines[node].harms.unreadable_record_until;
+                if is_done {
+                    self.kill_pod(node);
+                } else {
+                    self.count("failed kills");
+                }
+            }
             // Fail the members one by one with the local one last, which is the worst order.
             IoHoldOperation::Abandon => {
                 let legs = self.array(node).into_iter().flat_map(|it| &it.legs);

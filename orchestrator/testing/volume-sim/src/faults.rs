@@ -50,6 +50,8 @@ pub(crate) enum KernelDefect {
 pub(crate) struct ActiveFaults {
     /// Until then, requests of this machine to its own replica do not complete.
     pub(crate) hung_disk_until: Time,
+    /// Until then, the node cannot find the volume's pods to kill them.
+    pub(crate) unreadable_record_until: Time,
     pub(crate) is_off: bool,
     pub(crate) paused_until: Time,
     pub(crate) cut_until: Time,

@@ -116,6 +116,23 @@ fn isolated_primary_kills_its_pod_and_rejoins_as_replica() {
 }
 
 #[test]
+fn isolated_primary_holds_writes_until_it_can_kill_its_pod() {
+    story(2, |world| {
+        world.machines[0].harms.unreadable_record_until = world.now + 60_000;
+        world.harm(0, Fault::Cable, 90_000);
+        within(world, 5_000, |world| count(world, "failed kills") > 0);
+        let flushes = count(world, "flushes");
+        world.pass(50_000);
+        assert!(runs_on(0)(world));
+        assert_eq!(count(world, "flushes"), flushes);
+        assert_eq!(world.machines[0].array.as_ref().map(|array| array.legs.len()), Some(2));
+
+        within(world, 15_000, |world| !runs_on(0)(world) && world.machines[0].array.is_none());
+        within(world, 60_000, Simulation::is_whole);
+    });
+}
+
+#[test]
 fn pod_survives_when_primary_loses_only_the_control_plane() {
     story(2, |world| {
         world.harm(0, Fault::Deaf, 60_000);
