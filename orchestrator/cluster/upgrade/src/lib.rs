@@ -23,6 +23,7 @@ mod losses;
 mod planner;
 mod preflight;
 mod previous_image;
+mod progress;
 mod reboot_notification;
 mod receive;
 mod required_drivers;
@@ -50,12 +51,10 @@ use podium_peer::frame::FrameError;
 use podium_store::FeatureLevel;
 use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
-use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, OsOrder, OsRefusal, OsSlot, OsStatus};
 use podium_uplink::informer::{Informer, InformerEvent};
 use podium_uplink::worker::Session;
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use fetch::ImageStream;
@@ -64,6 +63,7 @@ use planner::{Action, Slots};
 use preflight::{
     PreflightInputs, check_losses, check_manifest, check_request, check_space, refusal,
 };
+use progress::Progress;
 use reboot_notification::announce;
 use receive::{ExpectedImage, ReceiveError, receive};
 use slot_inventory::DigestCache;
@@ -85,10 +85,6 @@ const UPLOADS_MAX: usize = 2;
 /// Number of container layer transfers that count as one image transfer against the limit, since a pull requests
 /// several layers at once.
 const LAYERS_FOR_AN_IMAGE: u32 = 4;
-/// Initial retry backoff, doubled after each failure.
-const RETRY_MIN: Duration = Duration::from_secs(10);
-/// Maximum retry backoff.
-const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// Dependencies of the OS upgrader.
 pub struct UpgradeContext {
@@ -121,71 +117,6 @@ pub struct OsUpgrader {
     /// Held while this process, or PID 1 on its behalf, writes to the boot partition.
     writing: Arc<Mutex<()>>,
     uploads: Semaphore,
-}
-
-/// Progress of the current upgrade request.
-#[derive(Default)]
-struct Progress {
-    order: Option<OsOrder>,
-    /// The running task that stages the image, if any.
-    work: JoinSet<Result<(), ReceiveError>>,
-    refusals: Vec<OsRefusal>,
-    /// Whether the checks have been evaluated for the image in the inactive slot.
-    is_checked: bool,
-    /// The error that blocks progress.
-    last_error: String,
-    backoff: Duration,
-    /// Earliest time of the next attempt.
-    due: Option<Instant>,
-}
-
-impl Progress {
-    /// Sets the current upgrade request, and resets progress if it has changed.
-    fn follow(&mut self, order: Option<OsOrder>) {
-        if self.order != order {
-            *self = Self { order, ..Self::default() };
-        }
-    }
-
-    fn is_due(&self) -> bool {
-        self.work.is_empty() && self.due.is_none_or(|due| due <= Instant::now())
-    }
-
-    fn reset(&mut self) {
-        *self = Self { order: self.order.take(), ..Self::default() };
-    }
-
-    fn is_check_due(&self) -> bool {
-        self.work.is_empty() && (!self.is_checked || self.is_due())
-    }
-
-    fn record_check(&mut self, result: Result<(), ReceiveError>) {
-        match result {
-            Ok(()) => self.reset(),
-            Err(error) => self.back_off(error),
-        }
-        self.is_checked = true;
-    }
-
-    /// Records a failure and schedules a retry.
-    fn back_off(&mut self, error: ReceiveError) {
-        let (refusals, last_error) = match error {
-            ReceiveError::Refused(refusals) => (refusals, String::new()),
-            ReceiveError::Broken(last_error) => (Vec::new(), last_error),
-        };
-        if (&self.refusals, &self.last_error) != (&refusals, &last_error) {
-            for OsRefusal { check, found, .. } in &refusals {
-                tracing::warn!("the OS upgrade is refused: {check}: {found}");
-            }
-            if !last_error.is_empty() {
-                tracing::warn!("the OS upgrade failed and will be retried: {last_error}");
-            }
-        }
-        self.refusals = refusals;
-        self.last_error = last_error;
-        self.backoff = self.backoff.saturating_mul(2).clamp(RETRY_MIN, RETRY_MAX);
-        self.due = Some(Instant::now().saturating_add(self.backoff));
-    }
 }
 
 impl OsUpgrader {
@@ -341,7 +272,7 @@ impl OsUpgrader {
             failed: inventory.failed.as_deref(),
             last_attempt: tried,
             refusals: &progress.refusals,
-            is_checked: progress.is_checked,
+            is_checked: progress.is_checked(),
         };
         let (mut status, action) = planner::next(progress.order.as_ref(), &slots);
         if status.message.is_empty() {
@@ -384,6 +315,10 @@ impl OsUpgrader {
             }
             Err(error) => tracing::error!(%error, "cannot inspect the boot slots"),
         }
+    }
+
+    async fn forget_inactive_digest(&self) {
+        self.digests.lock().await.retain(|(image, _), _| *image == self.running);
     }
 
     async fn observe_usage(&self) -> Usage {
@@ -477,7 +412,7 @@ impl OsUpgrader {
             .partition()
             .ok_or_else(|| ReceiveError::Broken("the boot partition is unavailable".into()))?;
         // The inactive slot is about to be overwritten, so its cached digest must go.
-        self.digests.lock().await.retain(|(image, _), _| *image == self.running);
+        self.forget_inactive_digest().await;
         let staged = spawn_blocking(move || {
             // Hold the lock until the write ends, even if the caller is cancelled.
             let _write_lock = write_lock;
@@ -512,9 +447,15 @@ impl OsUpgrader {
         order: &OsOrder,
     ) -> Result<(Manifest, PreflightInputs), ReceiveError> {
         let machine = self.collect_preflight_inputs(order.boot).await;
-        let manifest = self.read_staged_manifest(order).await.map_err(|error| {
-            ReceiveError::Broken(format!("cannot read the inactive boot slot: {error:#}"))
-        })?;
+        let manifest = match self.read_staged_manifest(order).await {
+            Ok(manifest) => manifest,
+            Err(error) => {
+                // If the next inventory cannot read the image either, it is fetched again.
+                self.forget_inactive_digest().await;
+                let message = format!("cannot read the inactive boot slot: {error:#}");
+                return Err(ReceiveError::Broken(message));
+            }
+        };
         let mut refusals = check_request(&order.image, Some(&order.version), &machine);
         refusals.extend(check_manifest(&manifest, Some(&order.version), None, &machine));
         refusals.extend(check_losses(&manifest, &order.image, &order.accepted_losses, &machine));

@@ -85,6 +85,8 @@ pub(crate) fn scan(
             inventory.failed = reported.and_then(|other| other.failed.clone());
         }
     }
+    // A read error may pass, and must not keep a machine from its rollback.
+    cache.retain(|_, info| !info.digest.is_empty());
     inventory
 }
 
