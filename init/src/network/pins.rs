@@ -31,14 +31,21 @@ pub(super) fn list_ports() -> Vec<NetworkPort> {
 
 /// Reads the MAC addresses of the NICs that each link has used. Each line of the file is `MAC,MAC SELECTOR`, and links
 /// with equal selectors get their lines in order. A missing file pins nothing.
+///
+/// If the file cannot be read, the result has no entry for any link. [`update`] adds none, so the NICs that the links
+/// get meanwhile do not replace the stored ones.
 pub(super) fn load(file: &Path, network: &Network) -> Pins {
-    let text = fs::read_to_string(file).unwrap_or_else(|error| {
+    let bytes = match fs::read(file) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         // A machine that may be on the wrong NIC is more useful than one without a network.
-        if error.kind() != io::ErrorKind::NotFound {
+        Err(error) => {
             warn(&format!("cannot read {}, so links may change NICs: {error}", file.display()));
+            return Pins::new();
         }
-        String::new()
-    });
+    };
+    // A damaged line does not affect the others.
+    let text = String::from_utf8_lossy(&bytes);
     let mut lines: Vec<(&str, &str)> =
         text.lines().filter_map(|line| line.split_once(' ')).collect();
     let mut pins = Pins::new();
@@ -141,6 +148,17 @@ mod tests {
         cards.iter().map(|card| Some(format_mac(*card))).collect()
     }
 
+    fn build_link_status(card: u8, carrier: bool) -> LinkStatus {
+        LinkStatus {
+            name: String::new(),
+            mac: [2, 0, 0, 0, 0, card],
+            mtu: 1500,
+            carrier,
+            addresses: Vec::new(),
+            lease: String::new(),
+        }
+    }
+
     /// Names the cards as the kernel does.
     fn build_ports(cards: &[u8]) -> Vec<NetworkPort> {
         let build_port = |(index, card): (usize, &u8)| NetworkPort {
@@ -185,15 +203,11 @@ mod tests {
 
     #[test]
     fn only_a_nic_with_a_carrier_is_pinned() {
-        let build_link = |card, carrier| LinkStatus {
-            name: String::new(),
-            mac: [2, 0, 0, 0, 0, card],
-            mtu: 1500,
-            carrier,
-            addresses: Vec::new(),
-            lease: String::new(),
-        };
-        let links = vec![build_link(1, true), build_link(2, false), build_link(3, true)];
+        let links = vec![
+            build_link_status(1, true),
+            build_link_status(2, false),
+            build_link_status(3, true),
+        ];
         let status = NetworkStatus { links, ..NetworkStatus::default() };
         let stored = build_pins(&[&[5, 6, 7, 8], &[], &[3, 9]]);
         let updated = update(&stored, build_choice(&[1, 2, 3]), &status);
@@ -219,6 +233,31 @@ mod tests {
         grown.links[0].kind =
             LinkKind::Port(PortMatch { mac: Some(format_mac(1)), ..PortMatch::default() });
         assert_eq!(load(&file, &grown), build_pins(&[&[], &[2], &[]]));
+        Ok(())
+    }
+
+    #[test]
+    fn unreadable_file_leaves_links_their_nics_but_is_not_replaced() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let network = build_network(&[None]);
+        let pins = load(directory.path(), &network);
+        let current = resolve(&network, &pins, &build_ports(&[9]));
+        assert_eq!(current, build_choice(&[9]));
+        let links = vec![build_link_status(9, true)];
+        assert_eq!(
+            update(&pins, current, &NetworkStatus { links, ..NetworkStatus::default() }),
+            pins
+        );
+        Ok(())
+    }
+
+    #[test]
+    fn damaged_line_leaves_the_other_pins() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let file = directory.path().join("nics");
+        fs::write(&file, b"\xff\xff\n02:00:00:00:00:02 eth1 * * *\n")?;
+        let network = build_network(&[Some("eth0"), Some("eth1")]);
+        assert_eq!(load(&file, &network), build_pins(&[&[], &[2]]));
         Ok(())
     }
 }
