@@ -65,11 +65,17 @@ impl Watchdog {
     /// Pings the watchdog if due, unless the machine should be reset.
     pub(crate) fn tick(&mut self, now: Duration, should_feed: bool) {
         if now >= self.next {
-            if should_feed && let Err(error) = self.device.write_all(&[0]) {
-                warn(&format!("cannot ping the watchdog, which may reset the machine: {error}"));
+            if should_feed {
+                ping(&mut self.device);
             }
             self.next = now.saturating_add(self.ping_interval);
         }
+    }
+}
+
+fn ping(device: &mut File) {
+    if let Err(error) = device.write_all(&[0]) {
+        warn(&format!("cannot ping the watchdog, which may reset the machine: {error}"));
     }
 }
 
@@ -95,7 +101,7 @@ fn feed_during_hardware_waits(mut device: File, interval: Duration) -> io::Resul
     let feed = move || loop {
         thread::sleep(interval);
         if hardware_wait::is_active() {
-            let _ = device.write_all(&[0]);
+            ping(&mut device);
         }
     };
     thread::Builder::new().name("watchdog".to_owned()).spawn(feed).map(drop)
