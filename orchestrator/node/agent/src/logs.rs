@@ -164,7 +164,7 @@ impl Reader {
     /// Waits for the first log file, which is missing if the container has not written anything yet.
     async fn wait_for_first_file(&mut self) -> Result<(), LogError> {
         while self.follow {
-            if self.log.exists() {
+            if self.log.try_exists().map_err(failed(&self.log))? {
                 return Box::pin(self.run(None)).await;
             }
             if (self.ended)() {
@@ -187,7 +187,7 @@ impl Reader {
         loop {
             // Check before reading, so that output written just before the exit is not lost.
             let ended = (self.ended)();
-            let replaced = files::is_replaced(&self.log, identity);
+            let replaced = files::is_replaced(&self.log, identity).map_err(failed(&self.log))?;
             let count = file.read(&mut buffer).await.map_err(failed(&self.log))?;
             if count > 0 {
                 unsent.extend_from_slice(buffer.get(..count).unwrap_or_default());

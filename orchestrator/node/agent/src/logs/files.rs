@@ -21,9 +21,15 @@ fn identity(metadata: &Metadata) -> FileIdentity {
 }
 
 /// Whether the log has a newer file than `held`. Until a rotation has created `<log>`, the newest is `<log>.1`.
-pub(super) fn is_replaced(log: &Path, held: FileIdentity) -> bool {
-    let newest = fs::metadata(log).or_else(|_| fs::metadata(rotated_path(log, 1)));
-    newest.is_ok_and(|metadata| identity(&metadata) != held)
+pub(super) fn is_replaced(log: &Path, held: FileIdentity) -> io::Result<bool> {
+    for path in [log, &rotated_path(log, 1)] {
+        match fs::metadata(path) {
+            Ok(metadata) => return Ok(identity(&metadata) != held),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(false)
 }
 
 fn rotated_path(log: &Path, age: u32) -> PathBuf {
@@ -61,8 +67,13 @@ pub(super) fn find_next_file(log: &Path, held: FileIdentity) -> io::Result<Optio
 /// Opens the files of a log, newest first: `<log>`, `<log>.1` … `<log>.n`. A concurrent rotation moves files in the
 /// same direction, so it may show a file twice but does not hide one.
 fn open_parts(log: &Path) -> io::Result<Vec<LogFile>> {
+    open_distinct(list_paths(log)?)
+}
+
+/// Opens the files that exist, each only once.
+fn open_distinct(paths: impl IntoIterator<Item = PathBuf>) -> io::Result<Vec<LogFile>> {
     let mut parts: Vec<LogFile> = Vec::new();
-    for path in list_paths(log)? {
+    for path in paths {
         let file = match File::open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -127,5 +138,72 @@ fn tail_offset(file: &mut File, count: u64) -> io::Result<(u64, u64)> {
         Ok((length, 0))
     } else {
         Ok((0, found_lines.saturating_add(u64::from(length > 0))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROTATION_STEPS: usize = 4;
+    /// The reader lists the directory, and then opens at most five paths.
+    const READER_STEPS: usize = 6;
+
+    /// Performs one step of the rotation of a log with three files, in the shim's order.
+    fn rotate(log: &Path, step: usize) {
+        match step {
+            0 => fs::rename(rotated_path(log, 2), rotated_path(log, 3)).unwrap(),
+            1 => fs::rename(rotated_path(log, 1), rotated_path(log, 2)).unwrap(),
+            2 => fs::rename(log, rotated_path(log, 1)).unwrap(),
+            _ => fs::write(log, "d").unwrap(),
+        }
+    }
+
+    /// Returns the content of the opened files, newest first. `schedule` has, for each step of a rotation, the step of
+    /// the reader that it precedes.
+    fn read_during_rotation(schedule: &[usize]) -> String {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("0.log");
+        fs::write(rotated_path(&log, 2), "a").unwrap();
+        fs::write(rotated_path(&log, 1), "b").unwrap();
+        fs::write(&log, "c").unwrap();
+        let rotate_before = |reader_step: usize| {
+            let due = (0..ROTATION_STEPS).filter(|step| schedule[*step] == reader_step);
+            due.for_each(|step| rotate(&log, step));
+        };
+        rotate_before(0);
+        let paths = list_paths(&log).unwrap().into_iter().zip(1..);
+        let paths = paths.map(|(path, reader_step)| {
+            rotate_before(reader_step);
+            path
+        });
+        let parts = open_distinct(paths).unwrap();
+        parts.into_iter().map(|part| io::read_to_string(part.file).unwrap()).collect()
+    }
+
+    #[test]
+    fn no_interleaving_with_a_rotation_hides_or_repeats_a_file() {
+        let mut schedules = vec![Vec::new()];
+        for _ in 0..ROTATION_STEPS {
+            let extend = |schedule: Vec<usize>| {
+                let earliest = schedule.last().copied().unwrap_or(0);
+                (earliest..=READER_STEPS).map(move |next| [&schedule[..], &[next]].concat())
+            };
+            schedules = schedules.into_iter().flat_map(extend).collect();
+        }
+        assert_eq!(schedules.len(), 210);
+        for schedule in schedules {
+            let content = read_during_rotation(&schedule);
+            assert!(content == "cba" || content == "dcba", "{schedule:?}: {content}");
+        }
+    }
+
+    #[test]
+    fn failed_stat_is_an_error_unless_the_log_is_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("0.log");
+        assert!(!is_replaced(&log, (0, 0)).unwrap());
+        std::os::unix::fs::symlink(&log, &log).unwrap();
+        assert!(is_replaced(&log, (0, 0)).is_err());
     }
 }

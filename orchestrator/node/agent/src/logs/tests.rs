@@ -95,29 +95,16 @@ async fn tail_includes_later_entries_only_when_following() {
 }
 
 #[tokio::test]
-async fn tail_is_complete_while_the_log_is_rotated() {
+async fn tail_is_complete_at_each_step_of_a_rotation() {
     let dir = tempfile::tempdir().expect("a folder");
-    let path = dir.path().join("0.log");
-    append(&path, &(line(0, "0") + &line(0, "1")));
-    for number in 2..100 {
-        let folder = dir.path().to_owned();
-        let rotation = std::thread::spawn(move || {
-            for age in (1..number).rev() {
-                let rotated = |age| folder.join(format!("0.log.{age}"));
-                let _absent = fs::rename(rotated(age), rotated(age + 1));
-            }
-            fs::rename(folder.join("0.log"), folder.join("0.log.1")).expect("a rotation");
-            append(&folder.join("0.log"), &line(0, &number.to_string()));
-        });
-        let before = format!("{}\n{}\n", number - 2, number - 1);
-        let after = format!("{}\n{number}\n", number - 1);
-        while !rotation.is_finished() {
-            let options = LogOptions { tail_lines: Some(2), ..LogOptions::default() };
-            let tail = read(&path, options).await;
-            assert!(tail == before || tail == after, "rotation {number}: {tail:?}");
-        }
-        rotation.join().expect("a rotation");
+    let path = log(&dir);
+    let options = || LogOptions { tail_lines: Some(7), ..LogOptions::default() };
+    for (from, to) in [("0.log.2", "0.log.3"), ("0.log.1", "0.log.2"), ("0.log", "0.log.1")] {
+        fs::rename(dir.path().join(from), dir.path().join(to)).expect("a rotation");
+        assert_eq!(read(&path, options()).await, "2\n3\n4\n5\n6\n7\n8\n", "without {from}");
     }
+    append(&path, &line(9, "9"));
+    assert_eq!(read(&path, options()).await, "3\n4\n5\n6\n7\n8\n9\n");
 }
 
 #[tokio::test]
