@@ -186,7 +186,8 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(
         &json!({"stack": name, "changes": changes, "ports": endpoints, "uncheckedServices": unchecked}),
         lines.join("\n"),
-    )
+    )?;
+    deployment.images.require_pulls()
 }
 
 impl Deployment<'_> {

@@ -33,6 +33,8 @@ pub(super) struct ImageReports {
     pub(super) resolved: BTreeMap<String, ResolvedImage>,
     /// The deployed workloads with an image that could not be compared with its tag.
     pub(super) unchecked: BTreeSet<String>,
+    /// Those of them that must follow their tag, because they have `pull_policy: always`.
+    not_pulled: BTreeSet<String>,
 }
 
 /// One pod, for all services with the same image and placement.
@@ -261,12 +263,31 @@ impl ImageReports {
         }
     }
 
+    /// Fails if a service may run an older image than its pull policy demands.
+    pub(super) fn require_pulls(&self) -> anyhow::Result<()> {
+        if self.not_pulled.is_empty() {
+            return Ok(());
+        }
+        let services = self.not_pulled.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        Err(ExitReason::Trouble.because(format!(
+            "these services have `pull_policy: always`, but their tags could not be resolved: {services}. Remove the \
+             cause in the warning above and deploy again, or give `image` a digest"
+        )))
+    }
+
+    fn record_unchecked(&mut self, workload: &str, image: &RequestedImage) {
+        self.unchecked.insert(workload.to_owned());
+        if image.pull_policy == "Always" && !image.name.contains('@') {
+            self.not_pulled.insert(workload.to_owned());
+        }
+    }
+
     /// Records a check that could not be made. Only a deployed workload can be behind its tag.
     fn skip(&mut self, check: &Check<'_>, cause: &str) {
         for Service { workload, live } in &check.services {
             let mut consequence = "";
             if live.is_some() {
-                self.unchecked.insert(workload.object.name().to_owned());
+                self.record_unchecked(workload.object.name(), &workload.image);
                 consequence = ", so a moved tag is not deployed";
             }
             warn(&format!(
@@ -319,5 +340,19 @@ mod tests {
             CheckState::Rejected
         );
         assert_eq!(read_state(&parse(json!({}))), CheckState::Unreported);
+    }
+
+    #[test]
+    fn skipped_check_fails_only_if_a_tag_must_always_be_pulled() {
+        for (name, pull_policy, expected) in [
+            ("app:1", "Always", Err(ExitReason::Trouble)),
+            ("app:1@sha256:00", "Always", Ok(())),
+            ("app:1", "IfNotPresent", Ok(())),
+        ] {
+            let mut reports = ImageReports::default();
+            reports.record_unchecked("web", &RequestedImage { name: name.to_owned(), pull_policy });
+            let result = reports.require_pulls().map_err(|error| ExitReason::of(&error));
+            assert_eq!(result, expected, "{name} {pull_policy}");
+        }
     }
 }
