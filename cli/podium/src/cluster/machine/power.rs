@@ -100,6 +100,21 @@ struct Member {
     is_ready: bool,
 }
 
+/// The machines that have not accepted a shutdown.
+#[derive(Default)]
+struct NotStopped {
+    ready: Vec<String>,
+    /// These may be off already, as when an interrupted shutdown is repeated.
+    not_ready: Vec<String>,
+}
+
+/// Whether the API server that the CLI uses can stop with the machine that it waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ApiServer {
+    Stays,
+    MayStop,
+}
+
 /// Reboots or shuts down one machine, several in turn, or the whole cluster.
 pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Result<()> {
     let api = options.cluster.api(dir)?;
@@ -109,7 +124,7 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
         timeout: options.timeout,
         stops_in_place: options.stop_in_place,
     };
-    let mut state = if options.wait { action.final_state() } else { action.transient_state() };
+    let state = if options.wait { action.final_state() } else { action.transient_state() };
     if let [name] = options.selection.machine.as_slice() {
         power.run_one(name, options)?;
         return output::print_result(
@@ -121,24 +136,47 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
     let nodes: Vec<Node> = nodes.into_iter().map(|node| node.view).collect();
     let names: Vec<&str> = nodes.iter().map(Node::name).collect();
     if action == Action::Shutdown && options.selection.all {
-        shut_down_cluster(dir, options, &api, &nodes)?;
-    } else {
-        power.apply_one_at_a_time(&nodes, options.confirmation)?;
-        state = action.final_state();
+        let unreached = shut_down_cluster(dir, options, &api, &nodes)?;
+        return output::print_result(
+            &json!({"machines": names, "action": action.verb(), "unreached": unreached}),
+            describe_shutdown(&names, &unreached, state),
+        );
     }
+    power.apply_one_at_a_time(&nodes, options.confirmation)?;
     output::print_result(
         &json!({"machines": names, "action": action.verb()}),
-        format!("{}: {state}", names.join(", ")),
+        format!("{}: {}", names.join(", "), action.final_state()),
     )
 }
 
-/// Powers off all machines after confirmation, and with `--wait`, waits until they are off.
+/// Gives the `state` of the machines that have accepted the shutdown, and names the others.
+fn describe_shutdown(names: &[&str], unreached: &[String], state: &str) -> String {
+    let (unknown, stopped): (Vec<&str>, Vec<&str>) =
+        names.iter().partition(|name| unreached.iter().any(|other| other == *name));
+    let groups = [(stopped, state), (unknown, "not reached, and may still be on")];
+    let groups = groups.iter().filter(|(names, _)| !names.is_empty());
+    let lines = groups.map(|(names, state)| format!("{}: {state}", names.join(", ")));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Whether this failure to get a machine's report shows that the machine has stopped. A request without a response does
+/// so only if the API server may have stopped with it, or still `responds` to other requests.
+fn shows_stop(failure: ExitReason, api_server: ApiServer, responds: impl FnOnce() -> bool) -> bool {
+    match failure {
+        ExitReason::Trouble => true,
+        ExitReason::Unreachable => api_server == ApiServer::MayStop || responds(),
+        _ => false,
+    }
+}
+
+/// Powers off all machines after confirmation, and with `--wait`, waits until they are off. Returns those that were
+/// not Ready and have not accepted the request.
 fn shut_down_cluster(
     dir: &Path,
     options: &Options,
     api: &Api,
     nodes: &[Node],
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<String>> {
     let loss = "all machines power off, and all workloads stop until they are powered on";
     options.confirmation.warn(&[loss.to_owned()])?;
     let advice = "The shutdown is incomplete. Run it again, or keep a machine in service with `kubectl uncordon NAME`.";
@@ -149,9 +187,9 @@ fn shut_down_cluster(
         timeout: options.timeout.min(STAGE_TIMEOUT),
         stops_in_place: true,
     };
-    power.stop_cluster(nodes, options.wait)?;
+    let unreached = power.stop_cluster(nodes, options.wait)?;
     if !options.wait {
-        return Ok(());
+        return Ok(unreached);
     }
     let local_cluster = options.cluster.rig(dir);
     // PID 1 unmounts the disks after the API server has stopped.
@@ -162,7 +200,8 @@ fn shut_down_cluster(
             Ok(running.map(|machine| format!("{} is still on", machine.name)))
         }
         None => Ok(find_running_host(api, nodes)),
-    })
+    })?;
+    Ok(unreached)
 }
 
 /// Finds an API server's machine whose kernel still rejects connections. Other addresses, such as a load balancer's,
@@ -202,7 +241,7 @@ impl Power<'_> {
             return self.run_operation(&[name], options.wait);
         }
         self.request(&machine)?;
-        if options.wait { self.wait_until_done(&machine) } else { Ok(()) }
+        if options.wait { self.wait_until_done(&machine, ApiServer::MayStop) } else { Ok(()) }
     }
 
     /// Drains and reboots or shuts down the machines one at a time. All must be Ready.
@@ -260,7 +299,9 @@ impl Power<'_> {
         })?;
         operation.finish(&status, names.get(status.done.len()).unwrap_or(&""))?;
         if status.phase == OperationPhase::Succeeded && self.action == Action::Shutdown {
-            names.iter().try_for_each(|name| self.wait_until_done(&Machine::with_name(name)))?;
+            for name in names {
+                self.wait_until_done(&Machine::with_name(name), ApiServer::MayStop)?;
+            }
         }
         Ok(())
     }
@@ -300,15 +341,14 @@ impl Power<'_> {
     }
 
     /// Waits until a machine no longer responds, or after a reboot, until it is Ready with a new boot ID.
-    fn wait_until_done(&self, machine: &Machine) -> anyhow::Result<()> {
+    fn wait_until_done(&self, machine: &Machine, api_server: ApiServer) -> anyhow::Result<()> {
         let name = machine.name();
+        let responds = || self.api.request("GET", "/version", "application/json", &[]).is_ok();
         self.wait(&format!("{name} is {}", self.action.transient_state()), || match self.action {
             Action::Shutdown => match self.api.read(&format!("{MACHINES}/{name}/report")) {
                 Ok(_) => Ok(Some(format!("{name} still responds"))),
-                Err(error) => match ExitReason::of(&error) {
-                    ExitReason::Trouble | ExitReason::Unreachable => Ok(None),
-                    _ => Err(error),
-                },
+                Err(error) if shows_stop(ExitReason::of(&error), api_server, responds) => Ok(None),
+                Err(error) => Err(error.context(format!("{name} may still be on"))),
             },
             Action::Reboot => {
                 let node: Node = self.api.read_as(&format!("{NODES}/{name}"))?;
@@ -322,7 +362,8 @@ impl Power<'_> {
     }
 
     /// Stops the pods with volumes, then the workers, then the voters. A step that fails does not keep the machines on.
-    fn stop_cluster(&self, nodes: &[Node], should_wait: bool) -> anyhow::Result<()> {
+    /// Returns the machines that were not Ready and have not accepted the request.
+    fn stop_cluster(&self, nodes: &[Node], should_wait: bool) -> anyhow::Result<Vec<String>> {
         let mut members = Vec::new();
         for machine in list_machines(self.api)? {
             if let Some(node) = nodes.iter().find(|node| node.name() == machine.name()) {
@@ -333,7 +374,7 @@ impl Power<'_> {
             members.into_iter().partition(|member| member.machine.is_voter());
         self.close_volumes(nodes).context("not all volumes were closed").unwrap_or_else(warn);
 
-        let mut not_stopped = Vec::new();
+        let mut not_stopped = NotStopped::default();
         // Only the machines that accept the request are waited for.
         workers.retain(|worker| self.request_stop(worker, &mut not_stopped));
         self.wait_for_all(&workers).unwrap_or_else(warn);
@@ -359,22 +400,24 @@ impl Power<'_> {
             && self.request_stop(&voter, &mut not_stopped)
             && should_wait
         {
-            with_long_timeout.wait_until_done(&voter.machine)?;
+            with_long_timeout.wait_until_done(&voter.machine, ApiServer::MayStop)?;
         }
         others_stopped?;
         ensure!(
-            not_stopped.is_empty(),
+            not_stopped.ready.is_empty(),
             "these machines may still be on: {}",
-            not_stopped.join(", ")
+            not_stopped.ready.join(", ")
         );
-        Ok(())
+        Ok(not_stopped.not_ready)
     }
 
-    /// Returns whether the machine has accepted the request. A Ready one that has not is added to `failed`.
-    fn request_stop(&self, member: &Member, failed: &mut Vec<String>) -> bool {
+    /// Returns whether the machine has accepted the request. One that has not is added to `not_stopped`.
+    fn request_stop(&self, member: &Member, not_stopped: &mut NotStopped) -> bool {
         let is_accepted = self.request(&member.machine).map_err(warn).is_ok();
-        if !is_accepted && member.is_ready {
-            failed.push(member.machine.name().to_owned());
+        if !is_accepted {
+            let names =
+                if member.is_ready { &mut not_stopped.ready } else { &mut not_stopped.not_ready };
+            names.push(member.machine.name().to_owned());
         }
         is_accepted
     }
@@ -383,7 +426,9 @@ impl Power<'_> {
         &self,
         members: impl IntoIterator<Item = &'m Member>,
     ) -> anyhow::Result<()> {
-        members.into_iter().try_for_each(|member| self.wait_until_done(&member.machine))
+        members
+            .into_iter()
+            .try_for_each(|member| self.wait_until_done(&member.machine, ApiServer::Stays))
     }
 
     /// Deletes the pods with volumes while all replicas and the quorum are still there. Their replacements wait for the
@@ -447,4 +492,27 @@ fn list_claims(pods: &[WithJson<Pod>]) -> BTreeSet<String> {
         claims.extend(names.map(|claim| format!("{}/{claim}", pod.metadata.namespace)));
     }
     claims
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machine_that_was_not_reached_is_not_reported_as_off() {
+        assert_eq!(describe_shutdown(&["n1", "n2"], &[], "off"), "n1, n2: off");
+        assert_eq!(
+            describe_shutdown(&["n1", "n2", "n3"], &["n2".to_owned()], "off"),
+            "n1, n3: off\nn2: not reached, and may still be on"
+        );
+    }
+
+    #[test]
+    fn lost_api_server_says_nothing_about_other_machines() {
+        assert!(!shows_stop(ExitReason::Unreachable, ApiServer::Stays, || false));
+        assert!(shows_stop(ExitReason::Unreachable, ApiServer::Stays, || true));
+        assert!(shows_stop(ExitReason::Unreachable, ApiServer::MayStop, || false));
+        assert!(shows_stop(ExitReason::Trouble, ApiServer::Stays, || false));
+        assert!(!shows_stop(ExitReason::Denied, ApiServer::MayStop, || true));
+    }
 }
