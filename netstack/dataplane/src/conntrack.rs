@@ -9,8 +9,9 @@
 //! | Another node's pod ends | Those of its address that are not TCP | The same. TCP's sequence numbers end with the pod. |
 //! | A machine gives up an address | The same | They are not masqueraded, so the address's next owner could not answer. |
 //!
-//! The first two are part of a Service update, which must be complete before the endpoint terminates. [`FlowCleaner`]
-//! does the others in the background, because each needs a scan of the whole table.
+//! The first two are part of a Service update, which must be complete before the endpoint terminates. They read only
+//! the entries of their protocol. [`FlowCleaner`] does the others in the background, because each needs a scan of the
+//! whole table.
 //!
 //! Constants are from the kernel's `include/uapi/linux/netfilter/nfnetlink_conntrack.h`.
 
@@ -36,6 +37,12 @@ const ID: u16 = 12;
 /// `ctattr_type`: the status bits, and the bits by which a dump is filtered.
 const STATUS: u16 = 3;
 const STATUS_MASK: u16 = 26;
+/// `ctattr_type`: the fields of the request's tuples by which a dump is filtered.
+const FILTER: u16 = 25;
+/// `ctattr_filter`: those of the original tuple, in host byte order.
+const FILTER_ORIGINAL: u16 = 1;
+/// `CTA_FILTER_F_CTA_PROTO_NUM` of the kernel's `net/netfilter/nf_internals.h`.
+const FILTER_BY_PROTOCOL: u32 = 1 << 3;
 /// The status bit `IPS_SEEN_REPLY`.
 const SEEN_REPLY: u32 = 1 << 1;
 
@@ -165,11 +172,40 @@ impl Tuple {
 }
 
 /// The entries that the kernel returns for a scan.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Scan {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scan {
     All,
     /// Those without a reply, which are few. A kernel without this filter returns all.
     Unanswered,
+    /// Those of one protocol. A kernel without this filter returns all.
+    Protocol(Protocol),
+}
+
+impl Scan {
+    /// Returns one scan that has the entries of both, since each scan walks the kernel's whole hash table.
+    pub(crate) fn union(self, other: Self) -> Self {
+        if self == other { self } else { Self::All }
+    }
+
+    fn build_request(self, family: Family) -> Vec<u8> {
+        message::request(family.number(), GET, message::DUMP, |request| match self {
+            Self::All => {}
+            Self::Unanswered => {
+                request.number(STATUS, 0).number(STATUS_MASK, SEEN_REPLY);
+            }
+            Self::Protocol(protocol) => {
+                request.nest(ORIGINAL, |tuple| {
+                    // `CTA_TUPLE_PROTO` and `CTA_PROTO_NUM`.
+                    tuple.nest(2, |transport| {
+                        transport.bytes(1, &[protocol.number()]);
+                    });
+                });
+                request.nest(FILTER, |filter| {
+                    filter.bytes(FILTER_ORIGINAL, &FILTER_BY_PROTOCOL.to_ne_bytes());
+                });
+            }
+        })
+    }
 }
 
 /// Deletes the conntrack entries of UDP and untranslated SCTP flows whose endpoint does not belong to their Service. A
@@ -178,10 +214,11 @@ enum Scan {
 pub(crate) fn delete_stale(
     socket: &NftSocket,
     family: Family,
+    scan: Scan,
     services: &ServiceTable,
 ) -> Result<Vec<Translation>, NftError> {
     let mut unanswered = Vec::new();
-    delete_matching(socket, family, Scan::All, |flow| {
+    delete_matching(socket, family, scan, |flow| {
         if flow.is_disposable() {
             return flow.is_stale(services);
         }
@@ -207,11 +244,7 @@ fn delete_matching(
     scan: Scan,
     mut matches: impl FnMut(&Flow<'_>) -> bool,
 ) -> Result<(), NftError> {
-    let request = message::request(family.number(), GET, message::DUMP, |filter| {
-        if scan == Scan::Unanswered {
-            filter.number(STATUS, 0).number(STATUS_MASK, SEEN_REPLY);
-        }
-    });
+    let request = scan.build_request(family);
     let mut deletions = Vec::new();
     socket.dump_each(&request, |entry| {
         let Some(flow) = Flow::parse(family, entry).filter(&mut matches) else { return };
@@ -254,21 +287,30 @@ mod tests {
         all.iter().map(endpoint).collect()
     }
 
+    fn encode_tuples(
+        entry: &mut message::Attributes,
+        protocol: Protocol,
+        to: FlowEndpoint,
+        answers: FlowEndpoint,
+    ) {
+        for (kind, source, destination) in [(ORIGINAL, CLIENT, to), (REPLY, answers, CLIENT)] {
+            entry.nest(kind, |tuple| {
+                tuple.nest(1, |addresses| {
+                    addresses.bytes(1, &octets(source.0)).bytes(2, &octets(destination.0));
+                });
+                tuple.nest(2, |ports| {
+                    ports.bytes(1, &[protocol.number()]);
+                    ports.bytes(2, &source.1.to_be_bytes()).bytes(3, &destination.1.to_be_bytes());
+                });
+            });
+        }
+    }
+
     /// Encodes a conntrack entry as the kernel does, without the netlink headers.
     fn encode_entry(protocol: Protocol, to: FlowEndpoint, answers: FlowEndpoint) -> Vec<u8> {
-        let bytes = message::request(Family::V4.number(), GET, 0, |it| {
-            for (kind, source, destination) in [(ORIGINAL, CLIENT, to), (REPLY, answers, CLIENT)] {
-                it.nest(kind, |it| {
-                    it.nest(1, |it| {
-                        it.bytes(1, &octets(source.0)).bytes(2, &octets(destination.0));
-                    });
-                    it.nest(2, |it| {
-                        it.bytes(1, &[protocol.number()]);
-                        it.bytes(2, &source.1.to_be_bytes()).bytes(3, &destination.1.to_be_bytes());
-                    });
-                });
-            }
-            it.number(STATUS, SEEN_REPLY).number(ID, 7);
+        let bytes = message::request(Family::V4.number(), GET, 0, |entry| {
+            encode_tuples(entry, protocol, to, answers);
+            entry.number(STATUS, SEEN_REPLY).number(ID, 7);
         });
         bytes[20..].to_vec()
     }
@@ -323,6 +365,42 @@ mod tests {
         }
         assert!(may_be_stale(&service(udp), None, Some(&endpoints(&[2]))));
         assert!(may_be_stale(&service(udp), Some(&endpoints(&[2])), None));
+    }
+
+    /// Creates a conntrack entry from the client to the Service, with `IPCTNL_MSG_CT_NEW`.
+    fn create_entry(socket: &NftSocket, protocol: Protocol) {
+        const NEW: u16 = 1 << 8;
+        const TIMEOUT: u16 = 7;
+        let flags = message::CREATE | message::ACK;
+        let request = message::request(Family::V4.number(), NEW, flags, |entry| {
+            encode_tuples(entry, protocol, SERVICE, SERVICE);
+            entry.number(TIMEOUT, 60);
+        });
+        socket.execute(&request).expect("a new entry");
+    }
+
+    #[test]
+    fn kernel_returns_only_the_entries_of_the_scanned_protocol() {
+        let in_own_namespace = std::thread::spawn(|| {
+            #[allow(deprecated)]
+            rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNET).expect("a namespace");
+            let socket = NftSocket::open().expect("a socket");
+            create_entry(&socket, Protocol::Tcp);
+            create_entry(&socket, Protocol::Udp);
+            let udp = Scan::Protocol(Protocol::Udp);
+            let sctp = Scan::Protocol(Protocol::Sctp);
+            [udp.union(udp), udp.union(sctp)].map(|scan| {
+                let mut are_udp = Vec::new();
+                let record = |flow: &Flow<'_>| {
+                    are_udp.push(flow.is(Protocol::Udp));
+                    false
+                };
+                delete_matching(&socket, Family::V4, scan, record).expect("a scan");
+                are_udp.sort_unstable();
+                are_udp
+            })
+        });
+        assert_eq!(in_own_namespace.join().expect("two scans"), [vec![true], vec![false, true]]);
     }
 
     proptest::proptest! {

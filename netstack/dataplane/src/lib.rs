@@ -100,8 +100,9 @@ pub struct Dataplane {
     services: Option<ServiceTable>,
     ranges: Option<BTreeSet<Cidr>>,
     nodes: Option<BTreeSet<IpAddr>>,
-    /// IP families that may have stale conntrack entries, possibly left by a previous process.
-    conntrack_cleanup_due: BTreeSet<Family>,
+    /// IP families that may have stale conntrack entries, possibly left by a previous process, and the scan that finds
+    /// them.
+    conntrack_cleanup_due: BTreeMap<Family, conntrack::Scan>,
     cleaner: FlowCleaner,
     /// The network namespaces of attached pods, by interface name. [`Dataplane::detach_pod`] releases the reference,
     /// which destroys the namespace if nothing else holds it.
@@ -123,7 +124,7 @@ impl Dataplane {
             services: None,
             ranges: None,
             nodes: None,
-            conntrack_cleanup_due: BTreeSet::new(),
+            conntrack_cleanup_due: BTreeMap::new(),
             cleaner: FlowCleaner::open()?,
             pods: BTreeMap::new(),
         };
@@ -161,7 +162,7 @@ impl Dataplane {
                     config.pod_addresses().filter(|address| !in_use.contains(address)),
                 );
                 self.tables.insert(family, Table::open(&self.socket, config, ranges)?);
-                self.conntrack_cleanup_due.insert(family);
+                self.conntrack_cleanup_due.insert(family, conntrack::Scan::All);
             }
         }
         self.sync_ranges()?;
@@ -193,7 +194,9 @@ impl Dataplane {
                 continue;
             }
             if conntrack::may_be_stale(&service, services.get(&service), row.as_ref()) {
-                self.conntrack_cleanup_due.insert(Family::from_address(service.address));
+                let scan = conntrack::Scan::Protocol(service.protocol);
+                let due = self.conntrack_cleanup_due.entry(Family::from_address(service.address));
+                due.and_modify(|due| *due = due.union(scan)).or_insert(scan);
             }
             self.cleaner.change_service(service, services.get(&service), row.as_ref());
             let before = match row {
@@ -216,8 +219,8 @@ impl Dataplane {
         }
         result?;
         for family in self.tables.keys() {
-            if self.conntrack_cleanup_due.contains(family) {
-                let unanswered = conntrack::delete_stale(&self.socket, *family, services)
+            if let Some(scan) = self.conntrack_cleanup_due.get(family) {
+                let unanswered = conntrack::delete_stale(&self.socket, *family, *scan, services)
                     .map_err(failed("delete stale conntrack entries"))?;
                 self.cleaner.add_endpoints(unanswered);
                 self.conntrack_cleanup_due.remove(family);

@@ -7,7 +7,7 @@ const BATCH_END: u16 = 0x11;
 const REQUEST: u16 = 0x01;
 pub(crate) const ACK: u16 = 0x04;
 pub(crate) const DUMP: u16 = 0x300;
-const CREATE: u16 = 0x400;
+pub(crate) const CREATE: u16 = 0x400;
 const APPEND: u16 = 0x800;
 /// The flag of a nested attribute (`NLA_F_NESTED`).
 const NESTED: u16 = 0x8000;
