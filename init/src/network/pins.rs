@@ -260,4 +260,25 @@ mod tests {
         assert_eq!(load(&file, &network), build_pins(&[&[], &[2]]));
         Ok(())
     }
+
+    #[test]
+    fn nic_pins_format_matches_its_fixtures() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let file = directory.path().join("nics");
+        let mut network = build_network(&[Some("eth0"), None, None]);
+        network.links[1].kind = LinkKind::Port(PortMatch {
+            name: None,
+            mac: Some(format_mac(3)),
+            driver: Some("igb".to_owned()),
+            pci: Some("0000:01:00.*".to_owned()),
+        });
+        let pins = build_pins(&[&[1, 2], &[3], &[]]);
+        save(&file, &network, &pins)?;
+        assert_eq!(load(&file, &network), pins);
+        podium_formats::Format::new("nic-pins", 1)
+            .bytes("path", FILE)
+            .bytes("text", fs::read(file)?)
+            .check();
+        Ok(())
+    }
 }

@@ -336,7 +336,7 @@ impl OsUpgrader {
         let (drivers, memory_bytes) = spawn_blocking(inspect_host).await.unwrap_or_default();
         let inventory = self.inventory.borrow().clone();
         // The inactive slot's image counts as the previous one if it has passed boot assessment on this machine.
-        let assessment_record = self.context.attempt_file.with_file_name("previous");
+        let assessment_record = self.context.attempt_file.with_file_name(previous_image::FILE_NAME);
         let find_previous_digest = move || {
             previous_image::confirm(
                 &assessment_record,

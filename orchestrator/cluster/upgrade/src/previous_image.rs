@@ -10,6 +10,9 @@ use std::path::Path;
 use podium_node_common::atomic_file;
 use podium_types::OsSlot;
 
+/// The name of the record, in the directory of the boot attempt record.
+pub(crate) const FILE_NAME: &str = "previous";
+
 /// Updates the record at `path`, and returns the digest of the inactive slot's image if that has passed boot assessment
 /// here. Blocks.
 pub(crate) fn confirm(path: &Path, running: &OsSlot, other: Option<&OsSlot>) -> Option<String> {
@@ -53,5 +56,24 @@ mod tests {
         assert_eq!(check("old", "new", false).as_deref(), Some("new"), "after a rollback");
         assert_eq!(check("old", "staged", false), None);
         assert_eq!(check("old", "new", false), None, "it has left the slots");
+    }
+
+    #[test]
+    fn previous_images_format_matches_its_fixtures() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join(FILE_NAME);
+        let [running, mut other] = ["cd", "ab"].map(|byte| OsSlot {
+            digest: format!("sha256:{}", byte.repeat(32)),
+            blessed: true,
+            ..OsSlot::default()
+        });
+        confirm(&path, &running, Some(&other));
+        let text = fs::read(&path).expect("the record");
+        other.blessed = false;
+        assert_eq!(confirm(&path, &running, Some(&other)), Some(other.digest));
+        podium_formats::Format::new("previous-images", 1)
+            .bytes("name", FILE_NAME)
+            .bytes("text", text)
+            .check();
     }
 }

@@ -84,7 +84,7 @@ fn every_serialized_type_has_a_fixture() {
     let exempt = EXEMPT_TYPES.iter().map(|it| signature(it.split(", ")));
     let known: BTreeSet<_> = traced.chain(exempt).collect();
     let mut missing = Vec::new();
-    for (path, text) in sources(&TEST_NAMES) {
+    for (path, text) in read_sources(&SOURCE_ROOTS, &TEST_NAMES) {
         for members in serialized_types(without_tests(&text)) {
             if !known.contains(&signature(members.iter().copied())) && !is_exempt(&path) {
                 missing.push(format!("{}: {}", path.display(), members.join(", ")));
@@ -103,7 +103,8 @@ fn every_serialized_type_has_a_fixture() {
 
 #[test]
 fn every_fixture_is_checked_by_a_test() {
-    let sources = sources(&[]);
+    // The CLI's serialized types are mostly API objects, so only this test reads it.
+    let sources = [read_sources(&SOURCE_ROOTS, &[]), read_sources(&["cli"], &[])].concat();
     for (name, _) in fixture::read_all(&fixture::directory(), "").keys() {
         let call = format!("Format::new(\"{name}\"");
         assert!(sources.iter().any(|(_, text)| text.contains(&call)), "no test calls {call}, ..)");
@@ -128,7 +129,7 @@ fn reference_page_lists_every_version_with_its_commit() {
 #[test]
 fn reference_page_lists_every_identifier() {
     let page = fixture::read(&fixture::repository().join(PAGE));
-    let sources = sources(&TEST_NAMES);
+    let sources = read_sources(&SOURCE_ROOTS, &TEST_NAMES);
     let used: BTreeSet<_> =
         sources.iter().flat_map(|it| identifiers(without_tests(&it.1))).collect();
     let listed: BTreeSet<_> = identifiers(&page).collect();
@@ -153,8 +154,8 @@ fn scan_finds_the_serialized_names_of_members() {
     );
 }
 
-fn sources(excluded: &[&str]) -> Vec<(PathBuf, String)> {
-    let mut pending = SOURCE_ROOTS.map(|root| fixture::repository().join(root)).to_vec();
+fn read_sources(roots: &[&str], excluded: &[&str]) -> Vec<(PathBuf, String)> {
+    let mut pending: Vec<_> = roots.iter().map(|root| fixture::repository().join(root)).collect();
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
         if excluded.iter().any(|name| path.ends_with(name)) {

@@ -78,8 +78,7 @@ pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<(
     let (files, api) = CredentialFiles::lock(dir, &options.machine.cluster)?;
     let machine = expulsion::read_machine(&api, &options.machine)?;
     let identity_key = machine.spec.identity_key.as_deref().unwrap_or_default();
-    let identity = blake3::hash(identity_key.as_bytes()).to_hex();
-    let path = dir.join("expulsions").join(format!("{}-{}.json", escaped(name), &identity[..16]));
+    let path = locate_progress(dir, name, identity_key);
     let mut state = if let Some(saved) = load(&path)?
         && saved.applies_to(&machine, &read_keys(&api)?)
     {
@@ -296,8 +295,13 @@ fn replace_config_tokens(
     Ok(())
 }
 
+fn locate_progress(dir: &Path, machine: &str, identity_key: &str) -> PathBuf {
+    let identity = blake3::hash(identity_key.as_bytes()).to_hex();
+    dir.join("expulsions").join(format!("{}-{}.json", escaped(machine), &identity[..16]))
+}
+
 fn load(path: &Path) -> anyhow::Result<Option<Progress>> {
-    if !path.exists() {
+    if !path.try_exists().with_context(|| path.display().to_string())? {
         return Ok(None);
     }
     serde_json::from_slice(&std::fs::read(path)?).with_context(|| path.display().to_string())
@@ -327,5 +331,14 @@ mod tests {
                 applies
             );
         }
+    }
+
+    #[test]
+    fn expulsion_progress_format_matches_its_fixtures() {
+        let path = locate_progress(Path::new(""), "n1", "key");
+        podium_formats::Format::new("expulsion-progress", 1)
+            .bytes("path", path.as_os_str().as_encoded_bytes())
+            .json::<Progress>("progress")
+            .check();
     }
 }

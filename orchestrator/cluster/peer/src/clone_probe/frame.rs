@@ -115,4 +115,24 @@ mod tests {
         assert!(started(2, 60).outranks(&started(1, 5)));
         assert!(started(2, 5).outranks(&Message { kind: Kind::Waiting, ..started(1, 60) }));
     }
+
+    /// A P-256 key in PKCS#8 that only this test uses.
+    const FIXTURE_KEY: &str = "\
+        308187020100301306072a8648ce3d020106082a8648ce3d030107046d306b02010104205cf3173e7ebfcd83edf9\
+        d35afa77dd881d55eaed1ca629915793c543188ce7daa144034200041d7ddc6a886622ad8f740de91e0a98e7a09d\
+        ef1acf84fa2cbf40dbfe5167462eb39aee5528dca785636614731085f78d068014cf9630f899057a273d9975b237";
+
+    #[test]
+    fn clone_probe_format_matches_its_fixtures() {
+        let key = NodeKey::from_pkcs8(&hex::decode(FIXTURE_KEY).unwrap()).unwrap();
+        let encode = |kind, address: &str| {
+            let message = Message { kind, ..started(1, 0x0102) };
+            message.encode(&key, address.parse().unwrap(), [2; 6])
+        };
+        podium_formats::Format::new("clone-probe", 1)
+            .bytes("waiting", encode(Kind::Waiting, "192.0.2.1"))
+            .bytes("started", encode(Kind::Started, "192.0.2.1"))
+            .bytes("answer", encode(Kind::Answer, "2001:db8::1"))
+            .check();
+    }
 }

@@ -153,4 +153,12 @@ mod tests {
         let saved = file_content.wait_for(|content| content.as_ref() == Some(&history));
         tokio::time::timeout(Duration::from_secs(30), saved).await.unwrap().unwrap();
     }
+
+    #[test]
+    fn replica_history_format_matches_its_fixtures() {
+        podium_formats::Format::new("replica-history", 1)
+            .bytes("path", locate("HANDLE").as_os_str().as_encoded_bytes())
+            .json::<ReplicaHistory>("history")
+            .check();
+    }
 }
