@@ -35,7 +35,8 @@ pub enum Fault {
     /// Limits the disk's IOPS until power-off. `None` removes the limit.
     SlowDisk(u16, Option<u32>),
     /// Attaches or detaches a NIC for which the image has no driver.
-    StrangeCard(u16, bool),
+    #[serde(rename = "strangeCard")]
+    UnsupportedNic(u16, bool),
     /// Replaces a powered-off machine's disk with a blank one.
     ReplaceDisk(u16),
     /// Changes every machine's DHCP address, effective at its next boot.
@@ -47,7 +48,9 @@ impl Cluster {
     pub fn inject(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Clock(..) | Fault::Skew(..) => self.require_qemu("clock faults")?,
-            Fault::SlowDisk(..) | Fault::StrangeCard(..) => self.require_qemu("hardware faults")?,
+            Fault::SlowDisk(..) | Fault::UnsupportedNic(..) => {
+                self.require_qemu("hardware faults")?;
+            }
             _ => {}
         }
         match fault {
@@ -72,7 +75,7 @@ impl Cluster {
             }
             Fault::Names(is_enabled) => Ok(self.switch().set_dns_enabled(*is_enabled)?),
             Fault::SlowDisk(index, requests) => self.existing(*index)?.throttle_disk(*requests),
-            Fault::StrangeCard(index, is_attached) => {
+            Fault::UnsupportedNic(index, is_attached) => {
                 self.existing(*index)?.set_unsupported_nic(*is_attached)
             }
             Fault::ReplaceDisk(index) => self.existing(*index)?.blank_disk(),

@@ -35,7 +35,7 @@ const OFFSET_SECTORS: u64 = 2048;
 
 /// Error encrypting or unlocking STATE.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum VaultError {
+pub(crate) enum EncryptionError {
     #[error("this image cannot encrypt: build it with --hardware metal")]
     NoDriver,
     #[error("the STATE key is not sealed to a TPM")]
@@ -79,11 +79,11 @@ impl EncryptionHeader {
     pub(crate) fn new(
         encryption: &Encryption,
         modules: &mut ModuleLoader,
-    ) -> Result<(Self, Secret), VaultError> {
+    ) -> Result<(Self, Secret), EncryptionError> {
         control(modules)?;
         let mut random = [0; 32];
         rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())
-            .map_err(|error| VaultError::Header(error.into()))?;
+            .map_err(|error| EncryptionError::Header(error.into()))?;
         let (challenge, secret) = sealing::new_secret(random, encryption.recovery_key);
         let sealed = encryption.tpm.then(|| Tpm::open()?.seal(&secret)).transpose()?;
         let secret = Secret(secret);
@@ -111,8 +111,8 @@ impl EncryptionHeader {
     }
 
     /// Writes the copies that differ from this header, and the marker for blkid.
-    pub(crate) fn write(&self, device: &Path) -> Result<(), VaultError> {
-        self.write_sectors(device).map_err(VaultError::Header)
+    pub(crate) fn write(&self, device: &Path) -> Result<(), EncryptionError> {
+        self.write_sectors(device).map_err(EncryptionError::Header)
     }
 
     fn write_sectors(&self, device: &Path) -> io::Result<()> {
@@ -128,14 +128,14 @@ impl EncryptionHeader {
     }
 
     /// Unseals the secret with the TPM.
-    pub(crate) fn unseal(&self) -> Result<Secret, VaultError> {
-        let sealed = self.sealed.as_ref().ok_or(VaultError::NotSealed)?;
+    pub(crate) fn unseal(&self) -> Result<Secret, EncryptionError> {
+        let sealed = self.sealed.as_ref().ok_or(EncryptionError::NotSealed)?;
         let secret = Tpm::open()?.unseal(sealed)?.try_into().ok().map(Secret);
-        secret.filter(|secret| self.verifies(secret)).ok_or(VaultError::SecretMismatch)
+        secret.filter(|secret| self.verifies(secret)).ok_or(EncryptionError::SecretMismatch)
     }
 
     /// Reseals the secret to the current TPM and image signer, if it was sealed before.
-    pub(crate) fn reseal(&mut self, secret: &Secret) -> Result<(), VaultError> {
+    pub(crate) fn reseal(&mut self, secret: &Secret) -> Result<(), EncryptionError> {
         if let Some(sealed) = &mut self.sealed {
             *sealed = Tpm::open()?.seal(&secret.0)?;
         }
@@ -171,12 +171,12 @@ pub(crate) fn open(
     device: &Path,
     secret: &Secret,
     modules: &mut ModuleLoader,
-) -> Result<PathBuf, VaultError> {
+) -> Result<PathBuf, EncryptionError> {
     let sectors = ((scan::bytes_of(device) / KERNEL_SECTOR_BYTES).saturating_sub(OFFSET_SECTORS)
         / 8)
     .saturating_mul(8);
     let target = Target { kind: "crypt".to_owned(), sectors, text: crypt_table(device, secret) };
-    let mapped = control(modules)?.create("state", &target).map_err(VaultError::Map)?;
+    let mapped = control(modules)?.create("state", &target).map_err(EncryptionError::Map)?;
     Ok(format!("/dev/dm-{}", rustix::fs::minor(mapped)).into())
 }
 
@@ -186,8 +186,8 @@ fn crypt_table(device: &Path, secret: &Secret) -> String {
     format!("aes-xts-plain64 {key} 0 {} {OFFSET_SECTORS} 1 sector_size:4096", device.display())
 }
 
-fn control(modules: &mut ModuleLoader) -> Result<DeviceMapper, VaultError> {
+fn control(modules: &mut ModuleLoader) -> Result<DeviceMapper, EncryptionError> {
     // Ignore load errors: a missing module shows up as a missing control device or target.
     modules.load_list(ModuleList::Encryption);
-    DeviceMapper::open().map_err(|_| VaultError::NoDriver)
+    DeviceMapper::open().map_err(|_| EncryptionError::NoDriver)
 }

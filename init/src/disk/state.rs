@@ -10,7 +10,7 @@ use podium_init::protocol::{StateStatus, WipeScope};
 use podium_init::{hardware, native};
 use podium_std_ext::format_chain;
 
-use super::encryption::{self, EncryptionHeader, Secret, VaultError};
+use super::encryption::{self, EncryptionError, EncryptionHeader, Secret};
 use super::ext4::{self, PartitionContents, TemplateError};
 use super::gpt::{STATE_NAME, STATE_TYPE};
 use super::selection::{
@@ -84,7 +84,7 @@ pub(crate) enum StateError {
     },
     /// Encrypting or unlocking the partition failed.
     #[error(transparent)]
-    Encryption(#[from] VaultError),
+    Encryption(#[from] EncryptionError),
 }
 
 /// Error accepting an unlock secret.

@@ -8,7 +8,7 @@ use podium_init::maintenance;
 
 use super::target::{self, TargetError};
 use crate::devices::firmware;
-use crate::disk::encryption::{EncryptionHeader, VaultError};
+use crate::disk::encryption::{EncryptionError, EncryptionHeader};
 use crate::disk::ext4::{self, PartitionContents};
 use crate::disk::gpt::STATE_TYPE;
 use crate::disk::selection::{Contents, Disk};
@@ -30,7 +30,7 @@ pub(crate) enum InstallError {
     #[error("{drive} is not supported")]
     Unsupported { drive: Drive, source: scan::SectorSizeError },
     #[error("machine.state.encryption")]
-    Encryption(#[source] VaultError),
+    Encryption(#[source] EncryptionError),
     #[error(
         "there is no image to install: boot from the result of `podium image iso FILE`, or add `--image-file FILE` to the setup command"
     )]

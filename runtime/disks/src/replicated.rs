@@ -102,7 +102,7 @@ pub enum ReplicaLocation {
         offer: String,
         /// The keep-alive timeout, in whole seconds and at least one. If the replica stops responding, its I/O is held
         /// (queued) after at most 1.5 times this timeout.
-        patience: Duration,
+        keep_alive_timeout: Duration,
     },
 }
 
@@ -371,8 +371,7 @@ impl MirroredVolume<'_> {
         let hold = self.hold(member_id);
         let closed = || DiskError::Closed(self.name.to_owned());
         let old_export = self.runtime_state.offer(member_id).ok_or_else(closed)?;
-        let ReplicaLocation::Offered { address, offer: export, patience: keep_alive_timeout } =
-            location
+        let ReplicaLocation::Offered { address, offer: export, keep_alive_timeout } = location
         else {
             return Err(closed());
         };
@@ -583,9 +582,9 @@ impl MirroredVolume<'_> {
                 let device = self.disks.open_device(self.name, &self.replica_file()?)?;
                 hold.connect(&device.path, length)
             }
-            ReplicaLocation::Offered { address, offer, patience } => {
+            ReplicaLocation::Offered { address, offer, keep_alive_timeout } => {
                 self.runtime_state.add(member_id, Some(offer))?;
-                hold.connect(&self.connection(offer)?.make(*address, *patience)?, length)
+                hold.connect(&self.connection(offer)?.make(*address, *keep_alive_timeout)?, length)
             }
         }
     }

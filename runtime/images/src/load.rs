@@ -56,7 +56,7 @@ pub enum LoadError {
     #[error(
         "an archive of {bytes} bytes needs twice that space, and the disk has {spare_bytes} to spare"
     )]
-    Room {
+    NoSpace {
         /// The archive's size in bytes.
         bytes: u64,
         /// The free space beyond the share of the disk that must stay free.
@@ -105,7 +105,7 @@ pub(crate) async fn run(
 /// Checks that the disk has space for the archive and its unpacked contents at the same time.
 fn check_space(bytes: u64, disk: DiskSpace, free_percent: u64) -> Result<(), LoadError> {
     let spare_bytes = count_spare_bytes(disk, free_percent);
-    if bytes > spare_bytes / 2 { Err(LoadError::Room { bytes, spare_bytes }) } else { Ok(()) }
+    if bytes > spare_bytes / 2 { Err(LoadError::NoSpace { bytes, spare_bytes }) } else { Ok(()) }
 }
 
 /// The free space in bytes beyond the share of the disk that must stay free.

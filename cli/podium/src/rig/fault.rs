@@ -240,7 +240,9 @@ fn to_fault(kind: Kind) -> Option<Fault> {
         Kind::SlowDisk { machine, requests, undo } => {
             Fault::SlowDisk(machine.machine, (!undo.heal).then_some(requests))
         }
-        Kind::UnsupportedNic { machine, undo } => Fault::StrangeCard(machine.machine, !undo.heal),
+        Kind::UnsupportedNic { machine, undo } => {
+            Fault::UnsupportedNic(machine.machine, !undo.heal)
+        }
         Kind::ReplaceDisk(arguments) => Fault::ReplaceDisk(arguments.machine),
         Kind::Readdress => Fault::Readdress,
         Kind::List => return None,
@@ -335,7 +337,7 @@ mod tests {
             ("silent-names", Fault::Names(false)),
             ("slow-disk n2", Fault::SlowDisk(1, Some(1))),
             ("slow-disk n2 --heal", Fault::SlowDisk(1, None)),
-            ("strange-card n2", Fault::StrangeCard(1, true)),
+            ("strange-card n2", Fault::UnsupportedNic(1, true)),
         ] {
             assert_eq!(parsed(words), expected, "{words}");
         }

@@ -37,7 +37,7 @@ pub struct Limits {
     /// CPU time per request. Load from other processes does not count.
     pub processor_time: Duration,
     /// Timeout that applies separately to waiting for a free worker and to waiting for its response.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Memory limit per worker.
     pub memory_bytes: u64,
     /// Idle time after which a worker is terminated.
@@ -60,7 +60,7 @@ impl Default for Limits {
         Self {
             // Kubernetes' cost budget per object is about one second on a server. Podium also runs on small boards.
             processor_time: Duration::from_secs(2),
-            patience: Duration::from_secs(30),
+            timeout: Duration::from_secs(30),
             // Many times the size of the largest object and its old version, each as JSON and as CEL values.
             memory_bytes: 256 << 20,
             idle: Duration::from_secs(300),

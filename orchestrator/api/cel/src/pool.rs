@@ -75,7 +75,7 @@ impl Pool {
         request: &Request<'_>,
         schema: Option<&Arc<Value>>,
     ) -> Result<Response, WorkerFailure> {
-        let permit = timeout(self.0.limits.patience, self.0.queue.take(flow)).await;
+        let permit = timeout(self.0.limits.timeout, self.0.queue.take(flow)).await;
         let permit = permit.map_err(|_| WorkerFailure::QueueTimeout)?;
         let shared = Arc::clone(&self.0);
         let request = wire::frame(request);
@@ -190,7 +190,7 @@ impl Shared {
                 Some(child) => child,
                 None => Process::start(&self.arguments, self.limits).await?,
             };
-        let response = timeout(self.limits.patience, child.send(request, schema)).await;
+        let response = timeout(self.limits.timeout, child.send(request, schema)).await;
         let response = response.map_err(|_| WorkerFailure::ResponseTimeout)??;
         if !child.has_grown() {
             let mut idle = self.idle();

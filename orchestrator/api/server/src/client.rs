@@ -17,7 +17,7 @@ use crate::pipeline::{Pipeline, ReadOptions};
 use crate::status::Status;
 use crate::step_executor;
 
-pub use join::{EnrolmentError, JoinRequest};
+pub use join::{JoinRequest, JoinRequestError};
 
 /// A client shared by the node's components.
 pub type SharedClient = Arc<dyn Client>;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use podium_api::client::SharedClient;
-use podium_api::client::{EnrolmentError, JoinRequest};
+use podium_api::client::{JoinRequest, JoinRequestError};
 use podium_link::Cidr;
 use podium_store::View;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ pub async fn enrol(
                 problem.send_if_modified(|current| current.take().is_some());
                 return range;
             }
-            Err(EnrolmentError::Refused(refusal)) if refusal.is_transient() => {
+            Err(JoinRequestError::Refused(refusal)) if refusal.is_transient() => {
                 tracing::debug!(%refusal, "cannot register this machine with the cluster; will retry");
                 RETRY
             }
@@ -45,7 +45,7 @@ pub async fn enrol(
     }
 }
 
-async fn attempt(request: &JoinRequest, client: &SharedClient) -> Result<Cidr, EnrolmentError> {
+async fn attempt(request: &JoinRequest, client: &SharedClient) -> Result<Cidr, JoinRequestError> {
     let range = request.attempt(client).await?;
-    range.parse().map_err(|_| EnrolmentError::NoAddresses(request.name.clone()))
+    range.parse().map_err(|_| JoinRequestError::NoAddresses(request.name.clone()))
 }

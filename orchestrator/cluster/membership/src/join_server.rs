@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use podium_api::Pipeline;
 use podium_api::client::JoinRequest;
-use podium_api::client::{EnrolmentError, LocalClient, SharedClient};
+use podium_api::client::{JoinRequestError, LocalClient, SharedClient};
 use podium_api::pipeline::join::JoinAttempt;
 use podium_bootstrap::{ClusterId, JoinResponse, MachineIdentity};
 use podium_peer::{JoinCredential, JoiningMachine, Refusal, maintenance};
@@ -61,7 +61,7 @@ pub async fn register_again(pipeline: Pipeline, worker: JoinRequest) {
     while pipeline.store().local().get(&key).is_none() {
         match worker.complete(&client).await {
             Ok(_) => return,
-            Err(EnrolmentError::Refused(refusal))
+            Err(JoinRequestError::Refused(refusal))
                 if refusal.is_transient() || refusal.is("Conflict") =>
             {
                 tokio::time::sleep(RETRY).await;

@@ -61,7 +61,7 @@ struct AuthenticatedSlots {
     raft: Quota<Fingerprint>,
     /// The members' other connections, which workers cannot exhaust.
     members: Quota<Fingerprint>,
-    trunks: Quota<Fingerprint>,
+    mux_connections: Quota<Fingerprint>,
     others: Quota<Fingerprint>,
 }
 
@@ -79,7 +79,7 @@ impl AuthenticatedSlots {
                 &self.raft
             }
             Some(_) => &self.members,
-            None if secured.protocol == Protocol::Trunk => &self.trunks,
+            None if secured.protocol == Protocol::Mux => &self.mux_connections,
             None => &self.others,
         }
     }
@@ -93,7 +93,7 @@ impl ConnectionLimits {
             authenticated: AuthenticatedSlots {
                 raft: Quota::new(&sizing::PEER_CONNECTIONS),
                 members: Quota::new(&sizing::PEER_CONNECTIONS),
-                trunks: Quota::new(&sizing::WORKER_CONNECTIONS),
+                mux_connections: Quota::new(&sizing::WORKER_CONNECTIONS),
                 others: Quota::new(&sizing::PEER_CONNECTIONS),
             },
             handshakes: Arc::new(Semaphore::new(HANDSHAKES)),
@@ -236,7 +236,7 @@ async fn serve(
             let _ = secured.stream.write_u8(claim as u8).await;
         }
         protocol @ (Protocol::Node
-        | Protocol::Trunk
+        | Protocol::Mux
         | Protocol::Streams
         | Protocol::Beat
         | Protocol::Image

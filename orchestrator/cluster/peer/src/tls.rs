@@ -45,17 +45,17 @@ pub enum Protocol {
     Setup,
     /// Multiplexes all of a worker's [`Protocol::Node`] and [`Protocol::Beat`] sessions to a voter. An older voter
     /// negotiates a plain node session instead.
-    Trunk,
+    Mux,
 }
 
 impl Protocol {
     pub(crate) fn carries_heartbeats(self) -> bool {
-        matches!(self, Self::Beat | Self::Trunk)
+        matches!(self, Self::Beat | Self::Mux)
     }
 
     /// In the server's order of preference.
     const ALL: [Self; 9] = [
-        Self::Trunk,
+        Self::Mux,
         Self::Meet,
         Self::Store,
         Self::Node,
@@ -76,7 +76,7 @@ impl Protocol {
             Self::Image => b"podium-image/1",
             Self::Record => b"podium-record/1",
             Self::Setup => b"podium-setup/1",
-            Self::Trunk => b"podium-trunk/1",
+            Self::Mux => b"podium-trunk/1",
         }
     }
 
@@ -173,8 +173,8 @@ impl Tls {
     ) -> io::Result<AuthenticatedStream> {
         self.tune(&stream);
         let mut client = self.client.clone();
-        // An older voter has no multiplexed protocol (`Trunk`), so offer a plain node session as the fallback.
-        let offered = [Some(protocol), (protocol == Protocol::Trunk).then_some(Protocol::Node)];
+        // An older voter has no multiplexed protocol, so offer a plain node session as the fallback.
+        let offered = [Some(protocol), (protocol == Protocol::Mux).then_some(Protocol::Node)];
         client.alpn_protocols =
             offered.iter().flatten().map(|protocol| protocol.name().to_vec()).collect();
         let connector = TlsConnector::from(Arc::new(client));

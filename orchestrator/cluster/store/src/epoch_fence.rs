@@ -89,7 +89,7 @@ impl EpochFence {
         let theirs = era(term);
         let ours = {
             let mut own = self.own.lock_unpoisoned();
-            if planted_bugs::active(Bug::FollowLaterEra) {
+            if planted_bugs::active(Bug::FollowLaterEpoch) {
                 *own = (*own).max(Some(theirs));
             }
             *own.get_or_insert(theirs)

@@ -80,4 +80,4 @@ pub use store::Store;
 pub use transport::{Message, MessageKind, NoTransport, Transport, TransportError};
 pub use view::View;
 pub use watch::{EventKind, Watch, WatchEvent};
-pub use watch_cache::{CacheChange, CacheUpdate, CacheWriter, NewsError, WatchCache};
+pub use watch_cache::{CacheChange, CacheUpdate, CacheUpdateError, CacheWriter, WatchCache};

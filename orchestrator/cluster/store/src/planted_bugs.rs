@@ -22,7 +22,7 @@ podium_planted_bugs::define! {
     /// Every sixteenth key is left out of a snapshot.
     SnapshotDropsKey,
     /// A member adopts a later recovery epoch from a message, instead of stopping.
-    FollowLaterEra,
+    FollowLaterEpoch,
     /// A member follows a leader whose history conflicts with its own.
     IgnoreDivergence,
 }

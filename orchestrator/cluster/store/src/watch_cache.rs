@@ -27,7 +27,7 @@ use crate::replica::Replica;
 use crate::view::View;
 use crate::watch::Watch;
 
-pub use ingest::{CacheUpdate, CacheWriter, NewsError};
+pub use ingest::{CacheUpdate, CacheUpdateError, CacheWriter};
 
 /// A change to one cached key.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -113,7 +113,7 @@ impl MuxTransport {
         let connection = self.find_connection(voter);
         let mut connection = connection.lock().await;
         connection.mux.take_if(|mux| mux.is_closed() || mux.unanswered_for() > STREAM_TIMEOUT);
-        let dial = || self.connect.connect(voter, Protocol::Trunk);
+        let dial = || self.connect.connect(voter, Protocol::Mux);
         let dialled = match (&connection.mux, &connection.failure) {
             (Some(mux), _) if mux.unanswered_for() < self.silence_timeout => {
                 return mux.open(purpose);
@@ -127,7 +127,7 @@ impl MuxTransport {
             (None, _) => dial().await,
         };
         match dialled {
-            Ok((Protocol::Trunk, session)) => {
+            Ok((Protocol::Mux, session)) => {
                 connection.mux.insert(MuxConnection::start(session)).open(purpose)
             }
             // An older voter needs one connection per session, with the protocol for its purpose.

@@ -384,8 +384,8 @@ fn three_machines_bootstrap_and_survive_leader_and_power_loss() {
     rack.on(&[0, 1, 2], &all_good());
     let authorities: BTreeSet<_> = (0..3).map(|at| rack.node(at).authority.clone()).collect();
     assert_eq!(authorities.len(), 1, "one authority");
-    let join_handler: Vec<_> = (0..3).map(|at| rack.node(at).pods).collect();
-    assert_eq!(join_handler.iter().map(ToString::to_string).collect::<BTreeSet<_>>().len(), 3);
+    let pod_cidrs: Vec<_> = (0..3).map(|at| rack.node(at).pods).collect();
+    assert_eq!(pod_cidrs.iter().map(ToString::to_string).collect::<BTreeSet<_>>().len(), 3);
     for at in 0..3 {
         let status = rack.node(at).cluster.store.status();
         assert_eq!(status.membership.members.len(), 3);
@@ -409,9 +409,9 @@ fn three_machines_bootstrap_and_survive_leader_and_power_loss() {
         rack.off(at);
     }
     rack.on(&[0, 1, 2], &all_good());
-    for (at, place) in join_handler.iter().enumerate() {
+    for (at, pod_cidr) in pod_cidrs.iter().enumerate() {
         assert_eq!(rack.node(at).authority, *authorities.first().expect("one"));
-        assert_eq!(rack.node(at).pods, *place, "a place is for ever");
+        assert_eq!(rack.node(at).pods, *pod_cidr, "a node keeps its pod CIDR");
     }
     rack.write_and_read(0, "after");
     assert!(rack.revision(0) > revision);

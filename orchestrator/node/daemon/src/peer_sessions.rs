@@ -59,7 +59,7 @@ enum SessionPurpose {
     /// API calls from the named node.
     Calls { node: String },
     /// Multiplexed heartbeats and API calls from a worker.
-    Trunk { node: String },
+    Mux { node: String },
     /// A voter's access to the streams of this node's pods and to its machine API.
     Streams,
     /// The download of an OS image.
@@ -90,7 +90,7 @@ fn authorize(
     match protocol {
         Protocol::Beat => Ok(SessionPurpose::Heartbeats { node: node()?, votes: voters.has(key) }),
         Protocol::Node => Ok(SessionPurpose::Calls { node: node()? }),
-        Protocol::Trunk => Ok(SessionPurpose::Trunk { node: node()? }),
+        Protocol::Mux => Ok(SessionPurpose::Mux { node: node()? }),
         // A voter may connect before this node has synced the Machines.
         Protocol::Streams if voters.trusts(key) => Ok(SessionPurpose::Streams),
         Protocol::Streams => Err(SessionRejection::NotVoter),
@@ -126,7 +126,7 @@ impl Sessions {
                 let caller = AuthenticatedNode { node, key: session.key, address };
                 worker::serve(session.stream, node_service, &caller).await?;
             }
-            SessionPurpose::Trunk { node } => self.serve_mux(node, session).await?,
+            SessionPurpose::Mux { node } => self.serve_mux(node, session).await?,
             SessionPurpose::Streams => {
                 streams::proxy::allow_backpressure(&session.stream);
                 streams::serve::serve(session.stream, &*self.streams, &*self.machine).await?;
@@ -192,7 +192,7 @@ impl NodeSessions for Sessions {
             };
             // Box separately to keep the future small: a voter has thousands of multiplexed connections.
             let served: BoxFuture<'_, _> = match purpose.clone() {
-                SessionPurpose::Trunk { node } => Box::pin(self.serve_mux(node, session)),
+                SessionPurpose::Mux { node } => Box::pin(self.serve_mux(node, session)),
                 purpose => Box::pin(self.serve_for(purpose, session)),
             };
             let ended = tokio::select! {
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(authorize(Protocol::Beat, &[4]), Ok(beats));
         let beats = SessionPurpose::Heartbeats { node: "n1".to_owned(), votes: true };
         assert_eq!(authorize(Protocol::Beat, &[1]), Ok(beats));
-        assert_eq!(authorize(Protocol::Trunk, &[4]), Ok(SessionPurpose::Trunk { node: node() }));
+        assert_eq!(authorize(Protocol::Mux, &[4]), Ok(SessionPurpose::Mux { node: node() }));
         assert_eq!(authorize(Protocol::Image, &[4]), Ok(SessionPurpose::Image));
         assert_eq!(
             authorize(Protocol::Record, &[4]),
@@ -269,7 +269,7 @@ mod tests {
     #[tokio::test]
     async fn unknown_key_is_rejected_for_all_node_protocols() {
         for protocol in
-            [Protocol::Node, Protocol::Beat, Protocol::Trunk, Protocol::Image, Protocol::Record]
+            [Protocol::Node, Protocol::Beat, Protocol::Mux, Protocol::Image, Protocol::Record]
         {
             for key in [[7].as_slice(), &[]] {
                 assert_eq!(authorize(protocol, key), Err(SessionRejection::UnknownNode), "{key:?}");

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, anyhow};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use podium_api::client::{EnrolmentError, JoinRequest, LocalClient, SharedClient};
+use podium_api::client::{JoinRequest, JoinRequestError, LocalClient, SharedClient};
 use podium_controllers::machines::node_health::Timings;
 use podium_controllers::machines::node_lifecycle::condition;
 use podium_controllers::networking::endpoint_draining::is_dead;
@@ -232,7 +232,7 @@ async fn enrol(
     let enrolment = JoinRequest { name, key, voter, may_vote: voter, in_cloud: false };
     loop {
         match enrolment.attempt(&client).await {
-            Err(EnrolmentError::Refused(refusal))
+            Err(JoinRequestError::Refused(refusal))
                 if refusal.is_transient() || refusal.is("Conflict") =>
             {
                 tokio::time::sleep(podium_api::node_watch::RETRY).await;

@@ -135,7 +135,7 @@ planted! {
             || rule("the vote is missing")(violation)
     };
     snapshot_drops_key: Store 1, contradiction;
-    follow_later_era: Recovered 1, |violation| {
+    follow_later_epoch: Recovered 1, |violation| {
         rule(" after the recovery, and it is gone")(violation)
             || matches!(violation, Violation::Stuck(what) if what.contains("the lost know"))
     };

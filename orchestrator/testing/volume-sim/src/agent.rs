@@ -41,8 +41,8 @@ impl Simulation {
         };
         agent.call = wish.map(|wish| (wish, self.now + PATIENCE));
         self.trace(node, || format!("wishes {wish:?}"));
-        if let Some(keeper) = self.keeper(node) {
-            keeper.request(wish);
+        if let Some(reconciler) = self.reconciler(node) {
+            reconciler.request(wish);
         }
         self.look(node);
     }

@@ -23,10 +23,10 @@ pub(crate) enum Fault {
     /// The machine reaches the store but no other replica.
     Overlay,
     /// The machine reaches the other replicas but not the store.
-    Deaf,
+    StoreUnreachable,
     BadDisk,
     /// A healthy machine is declared dead.
-    Slander,
+    DeclaredDead,
     NoQuorum,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct ActiveFaults {
     pub(crate) paused_until: Time,
     pub(crate) cut_until: Time,
     overlay_until: Time,
-    pub(crate) deaf_until: Time,
+    pub(crate) store_unreachable_until: Time,
     pub(crate) bad_disk_until: Time,
     /// The interval in which the machine is declared dead.
     away: (Time, Time),
@@ -64,11 +64,15 @@ pub(crate) struct ActiveFaults {
 
 impl Simulation {
     pub(crate) fn live(&mut self) {
-        self.store.is_moody = !self.dice.one_in(4);
+        self.store.is_unreliable = !self.dice.one_in(4);
         // Each seed uses its own subset of faults, because a constant fault can mask bugs.
         let all = [Fault::PowerCut, Fault::NodeKilled, Fault::Pause, Fault::Cable, Fault::Overlay];
-        let all =
-            all.into_iter().chain([Fault::Deaf, Fault::BadDisk, Fault::Slander, Fault::NoQuorum]);
+        let all = all.into_iter().chain([
+            Fault::StoreUnreachable,
+            Fault::BadDisk,
+            Fault::DeclaredDead,
+            Fault::NoQuorum,
+        ]);
         let faults: Vec<Fault> = all.filter(|_| !self.dice.one_in(3)).collect();
         let calm = self.dice.within(1_500..8_000);
         while self.now < STORM && self.report.violation.is_none() {
@@ -83,7 +87,7 @@ impl Simulation {
                 None => self.lead_at_random(),
             }
         }
-        self.store.is_moody = false;
+        self.store.is_unreliable = false;
         self.recover();
     }
 
@@ -119,14 +123,14 @@ impl Simulation {
             Fault::Pause => Some(&mut machine.harms.paused_until),
             Fault::Cable => Some(&mut machine.harms.cut_until),
             Fault::Overlay => Some(&mut machine.harms.overlay_until),
-            Fault::Deaf => Some(&mut machine.harms.deaf_until),
+            Fault::StoreUnreachable => Some(&mut machine.harms.store_unreachable_until),
             Fault::BadDisk => Some(&mut machine.harms.bad_disk_until),
             Fault::NoQuorum => Some(&mut self.store.lacks_quorum_until),
-            Fault::Slander => None,
+            Fault::DeclaredDead => None,
         };
         until.into_iter().for_each(|until| *until = end.max(*until));
         match fault {
-            Fault::Slander => machine.harms.away = (self.now, end),
+            Fault::DeclaredDead => machine.harms.away = (self.now, end),
             Fault::Overlay | Fault::BadDisk | Fault::NoQuorum => {}
             _ => machine.harms.away = (self.now + SILENCE, end),
         }
@@ -155,7 +159,7 @@ impl Simulation {
     /// Returns whether the node has lost contact with the control plane.
     pub(crate) fn is_cut_off(&self, node: Node) -> bool {
         let harms = &self.machines[node].harms;
-        self.away()[node] && self.now < harms.cut_until.max(harms.deaf_until)
+        self.away()[node] && self.now < harms.cut_until.max(harms.store_unreachable_until)
     }
 
     /// Returns which nodes are declared dead.

@@ -63,7 +63,7 @@ pub(crate) struct Machine {
 #[derive(Default)]
 pub(crate) struct Process {
     pub(crate) id: u64,
-    pub(crate) keeper: Option<VolumeReconciler>,
+    pub(crate) reconciler: Option<VolumeReconciler>,
     /// The pending store request.
     pub(crate) call: Option<u64>,
     pub(crate) is_working: bool,
@@ -144,7 +144,7 @@ impl Simulation {
 
     /// Draws a delay, usually within `usual` but sometimes far longer during faults.
     pub(crate) fn delay(&mut self, usual: Time) -> Time {
-        let is_slow = self.store.is_moody && self.dice.one_in(25);
+        let is_slow = self.store.is_unreliable && self.dice.one_in(25);
         self.dice.within(1..if is_slow { 3_000 } else { usual })
     }
 
@@ -216,15 +216,15 @@ impl Simulation {
         let id = self.number();
         self.machines[node].process = Some(Process { id, ..Process::default() });
         self.machines[node].agent.call = None;
-        self.keeper(node);
+        self.reconciler(node);
         self.look(node);
         self.catch_up(node);
     }
 
     /// Returns a running process's reconciler, creating it if needed.
-    pub(crate) fn keeper(&mut self, node: Node) -> Option<&mut VolumeReconciler> {
+    pub(crate) fn reconciler(&mut self, node: Node) -> Option<&mut VolumeReconciler> {
         let Machine { process, boot, history, .. } = &mut self.machines[node];
-        Some(process.as_mut()?.keeper.get_or_insert_with(|| {
+        Some(process.as_mut()?.reconciler.get_or_insert_with(|| {
             let (name, boot) = (NAMES[node].to_owned(), boot.to_string());
             VolumeReconciler::new(
                 Identity { node: name.clone(), boot, address: name },
@@ -237,7 +237,7 @@ impl Simulation {
     fn receive(&mut self, node: Node, message: Message) {
         let now = Duration::from_millis(self.now);
         let Some(process) = &mut self.machines[node].process else { return };
-        let Some(keeper) = &mut process.keeper else { return };
+        let Some(reconciler) = &mut process.reconciler else { return };
         match message {
             Message::Look if process.look_at > self.now => return,
             Message::Look => {}
@@ -245,8 +245,8 @@ impl Simulation {
             Message::Answer(_, answer) => {
                 process.call = None;
                 match answer {
-                    Some(record) => keeper.store_call_completed(record, now),
-                    None => keeper.store_call_failed(now),
+                    Some(record) => reconciler.store_call_completed(record, now),
+                    None => reconciler.store_call_failed(now),
                 }
             }
             Message::Work(work) => return self.work(node, work),
@@ -254,9 +254,9 @@ impl Simulation {
             Message::Gate(work) => return self.work_on_gate(node, work),
             Message::Worked(outcome) => {
                 process.is_working = false;
-                keeper.disk_operation_completed(outcome, now);
+                reconciler.disk_operation_completed(outcome, now);
             }
-            Message::GateWorked(is_done) => keeper.io_hold_operation_completed(is_done, now),
+            Message::GateWorked(is_done) => reconciler.io_hold_operation_completed(is_done, now),
         }
         self.look(node);
     }
@@ -269,14 +269,14 @@ impl Simulation {
         let around = ClusterView { is_partitioned: &|| is_cut_off, is_down: &is_away };
         let now = Now { monotonic: Duration::from_millis(self.now), wall: Default::default() };
         let Some(process) = &mut self.machines[node].process else { return };
-        let Some(keeper) = &mut process.keeper else { return };
-        let (plan, answer) = (keeper.plan(&seen, around, now), keeper.take_mount_result());
+        let Some(reconciler) = &mut process.reconciler else { return };
+        let (plan, answer) = (reconciler.plan(&seen, around, now), reconciler.take_mount_result());
         let pause = plan.requeue_after.as_millis() as Time;
         process.look_at = self.now + pause;
         process.is_working |= plan.disk_operation.is_some();
-        let history = keeper.history().cloned();
-        if keeper.is_done() {
-            process.keeper = None;
+        let history = reconciler.history().cloned();
+        if reconciler.is_done() {
+            process.reconciler = None;
         }
         self.machines[node].history = history;
         self.tell(pause, node, Message::Look);

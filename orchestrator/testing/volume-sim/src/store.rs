@@ -18,7 +18,7 @@ pub(crate) struct Store {
     pub(crate) is_outdated: bool,
     pub(crate) lacks_quorum_until: Time,
     /// Whether requests are randomly delayed and lost, apart from named faults.
-    pub(crate) is_moody: bool,
+    pub(crate) is_unreliable: bool,
     /// Number of commits that validation would reject. Injected bugs may make them, so that the other checks are tested too.
     pub(crate) illegal: u64,
 }
@@ -40,7 +40,8 @@ impl Store {
 impl Simulation {
     pub(crate) fn reaches_store(&self, node: Node) -> bool {
         let harms = &self.machines[node].harms;
-        self.now >= self.store.lacks_quorum_until.max(harms.cut_until).max(harms.deaf_until)
+        self.now
+            >= self.store.lacks_quorum_until.max(harms.cut_until).max(harms.store_unreachable_until)
     }
 
     pub(crate) fn call(&mut self, node: Node, call: StoreCall) {
@@ -56,7 +57,7 @@ impl Simulation {
         // A blocked request may wait in a socket or log, and commit long after its timeout.
         let delay = match self.reaches_store(node) {
             true => self.delay(15),
-            false if self.store.is_moody && self.dice.one_in(3) => self.dice.within(1..12_000),
+            false if self.store.is_unreliable && self.dice.one_in(3) => self.dice.within(1..12_000),
             false => return,
         };
         self.after(delay, node, Event::Call { process, number, call });
@@ -71,7 +72,7 @@ impl Simulation {
         {
             self.commit(node, status);
         }
-        if !self.reaches_store(node) || (self.store.is_moody && self.dice.one_in(15)) {
+        if !self.reaches_store(node) || (self.store.is_unreliable && self.dice.one_in(15)) {
             return self.count("answers lost");
         }
         let record = Some(self.store.at(self.store.revision())).filter(|it| concerns(it, node));
@@ -128,8 +129,8 @@ impl Simulation {
             if record.revision == self.store.revision() {
                 self.after(500, node, Event::Hear(record));
             }
-        } else if let Some(keeper) = self.keeper(node) {
-            keeper.observe_cached(Some(record).filter(|it| concerns(it, node)));
+        } else if let Some(reconciler) = self.reconciler(node) {
+            reconciler.observe_cached(Some(record).filter(|it| concerns(it, node)));
             self.look(node);
         }
     }

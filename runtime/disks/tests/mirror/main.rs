@@ -107,7 +107,7 @@ impl Machine {
         let offer = format!("offer-{}", fresh());
         self.mirror().offer(address, &offer).expect("offered");
         assert_eq!(self.mirror().observe().expect("seen").offer.as_ref(), Some(&offer));
-        ReplicaLocation::Offered { address, offer, patience: Duration::from_secs(10) }
+        ReplicaLocation::Offered { address, offer, keep_alive_timeout: Duration::from_secs(10) }
     }
 
     /// Opens the volume as primary, with all `others` in sync.

@@ -33,7 +33,7 @@ pub struct JoinRequest {
 
 /// A registration error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EnrolmentError {
+pub enum JoinRequestError {
     /// Another machine has the same name.
     #[error("the name {name} belongs to another machine of this cluster; rename one of them")]
     Taken { name: String },
@@ -74,7 +74,7 @@ impl JoinRequest {
 
     /// Makes one attempt to claim the name and obtain a pod CIDR. Needs no join token, because the machine is already a
     /// store member.
-    pub async fn attempt(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
+    pub async fn attempt(&self, client: &SharedClient) -> Result<String, JoinRequestError> {
         let key = self.object_key(resources::MACHINES);
         let mut machine = match client.get(&key).await? {
             Some(machine) => machine,
@@ -99,7 +99,7 @@ impl JoinRequest {
     }
 
     /// Makes one attempt to obtain the pod CIDR of an admitted machine, whose Machine already exists.
-    pub async fn complete(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
+    pub async fn complete(&self, client: &SharedClient) -> Result<String, JoinRequestError> {
         let key = self.object_key(resources::MACHINES);
         let gone = || ApiError::from(Status::not_found(&key.resource, &key.name));
         let machine = client.get(&key).await?.ok_or_else(gone)?;
@@ -112,19 +112,19 @@ impl JoinRequest {
         &self,
         client: &SharedClient,
         mut machine: Value,
-    ) -> Result<String, EnrolmentError> {
+    ) -> Result<String, JoinRequestError> {
         if identity(&machine) != Some(self.identity().as_str()) {
-            return Err(EnrolmentError::Taken { name: self.name.clone() });
+            return Err(JoinRequestError::Taken { name: self.name.clone() });
         }
         if machine.pointer("/spec/voting") == Some(&json!(VoterEligibility::Expelled)) {
-            return Err(EnrolmentError::Expelled { name: self.name.clone() });
+            return Err(JoinRequestError::Expelled { name: self.name.clone() });
         }
         let key = self.object_key(resources::NODES);
         let node = match client.get(&key).await? {
             Some(node) => node,
             None => self.create_node(client, &machine).await?,
         };
-        let range = range(&node).ok_or_else(|| EnrolmentError::NoAddresses(self.name.clone()))?;
+        let range = range(&node).ok_or_else(|| JoinRequestError::NoAddresses(self.name.clone()))?;
         let ranges = json!([range]);
         if machine.pointer("/spec/podCIDRs") != Some(&ranges) {
             set_spec(&mut machine, "podCIDRs", ranges);
@@ -138,14 +138,14 @@ impl JoinRequest {
         &self,
         client: &SharedClient,
         machine: &Value,
-    ) -> Result<Value, EnrolmentError> {
+    ) -> Result<Value, JoinRequestError> {
         let key = self.object_key(resources::NODES);
         if let Some(range) = machine.pointer("/spec/podCIDRs/0") {
             let mut node = self.node();
             set_spec(&mut node, "podCIDR", range.clone());
             set_spec(&mut node, "podCIDRs", json!([range]));
             match self.create(client, &key, node).await {
-                Err(EnrolmentError::Refused(refusal)) if refusal.is("Invalid") => {}
+                Err(JoinRequestError::Refused(refusal)) if refusal.is("Invalid") => {}
                 created => return created,
             }
         }
@@ -170,7 +170,7 @@ impl JoinRequest {
         client: &SharedClient,
         key: &ObjectKey,
         object: Value,
-    ) -> Result<Value, EnrolmentError> {
+    ) -> Result<Value, JoinRequestError> {
         match client.call(Step::Create { resource: key.resource.clone(), object }).await {
             Err(refusal) if !refusal.is("AlreadyExists") => return Err(refusal.into()),
             _ => {}

@@ -19,7 +19,7 @@ pub fn pool(limits: Limits) -> Pool {
     let (_, module) = module_path!().split_once("::").expect("a module of a test");
     let test = format!("{module}::expressions_are_run_by_a_child_of_this_program");
     // On a busy machine, a child may wait long for CPU time.
-    let limits = Limits { patience: Duration::from_secs(600), ..limits };
+    let limits = Limits { timeout: Duration::from_secs(600), ..limits };
     Pool::new(&["--exact", "--", &test, AS_CHILD], limits)
 }
 

@@ -89,7 +89,7 @@ impl OsDisk {
         self
     }
 
-    fn lane(&self, name: &str) -> &IoThread {
+    fn select_thread(&self, name: &str) -> &IoThread {
         if name.starts_with("snapshot") { &self.snapshots } else { &self.log }
     }
 }
@@ -118,18 +118,19 @@ fn sync_data(file: &File, timer: fn(Duration)) -> io::Result<()> {
 
 impl Disk for OsDisk {
     fn open(&self, name: &str) -> BoxFuture<'_, io::Result<Option<Arc<dyn DiskFile>>>> {
-        let lane = self.lane(name).clone();
+        let io_thread = self.select_thread(name).clone();
         let path = self.directory.join(name);
         let open = move || match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => Ok(Some(file)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         };
-        async move { Ok(lane.run(open).await?.map(|file| OsFile::shared(file, lane))) }.boxed()
+        async move { Ok(io_thread.run(open).await?.map(|file| OsFile::shared(file, io_thread))) }
+            .boxed()
     }
 
     fn create(&self, name: &str) -> BoxFuture<'_, io::Result<Arc<dyn DiskFile>>> {
-        let lane = self.lane(name).clone();
+        let io_thread = self.select_thread(name).clone();
         let path = self.directory.join(name);
         let create = move || {
             // Unlink instead of truncating, so that readers of the old file are unaffected.
@@ -139,17 +140,18 @@ impl Disk for OsDisk {
             }
             OpenOptions::new().read(true).write(true).create_new(true).open(path)
         };
-        async move { Ok(OsFile::shared(lane.run(create).await?, lane)) }.boxed()
+        async move { Ok(OsFile::shared(io_thread.run(create).await?, io_thread)) }.boxed()
     }
 
     fn rename(&self, from: &str, to: &str) -> BoxFuture<'_, io::Result<()>> {
-        let (from, to, lane) = (self.directory.join(from), self.directory.join(to), self.lane(to));
-        lane.run(move || fs::rename(from, to))
+        let (from, to, io_thread) =
+            (self.directory.join(from), self.directory.join(to), self.select_thread(to));
+        io_thread.run(move || fs::rename(from, to))
     }
 
     fn remove(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
         let path = self.directory.join(name);
-        self.lane(name).run(move || match fs::remove_file(path) {
+        self.select_thread(name).run(move || match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         })
@@ -176,12 +178,12 @@ impl Disk for OsDisk {
 #[derive(Debug)]
 struct OsFile {
     file: Arc<File>,
-    lane: IoThread,
+    io_thread: IoThread,
 }
 
 impl OsFile {
-    fn shared(file: File, lane: IoThread) -> Arc<dyn DiskFile> {
-        Arc::new(Self { file: Arc::new(file), lane })
+    fn shared(file: File, io_thread: IoThread) -> Arc<dyn DiskFile> {
+        Arc::new(Self { file: Arc::new(file), io_thread })
     }
 
     fn run<T: Send + 'static>(
@@ -189,7 +191,7 @@ impl OsFile {
         job: impl FnOnce(&File) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'_, io::Result<T>> {
         let file = self.file.clone();
-        self.lane.run(move || job(&file))
+        self.io_thread.run(move || job(&file))
     }
 }
 
@@ -215,12 +217,12 @@ impl DiskFile for OsFile {
     }
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        let timer = self.lane.timer;
+        let timer = self.io_thread.timer;
         self.run(move |file| sync_data(file, timer))
     }
 
     fn write_synced(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        let timer = self.lane.timer;
+        let timer = self.io_thread.timer;
         self.run(move |file| {
             file.write_all_at(&bytes, offset)?;
             sync_data(file, timer)

@@ -26,7 +26,7 @@ pub enum CacheUpdate {
 
 /// An invalid update from a voter. It ends the session and leaves the cache unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NewsError {
+pub enum CacheUpdateError {
     /// Changes arrived before the list, or a second list arrived.
     #[error("the voter sent watch messages out of order")]
     OutOfOrder,
@@ -51,7 +51,7 @@ impl CacheWriter {
 
     /// Applies one message of a voter's watch stream: first the parts of a full list, then `Whole` to complete it, then
     /// changes. On error, nothing is applied.
-    pub fn take(&mut self, message: CacheUpdate) -> Result<(), NewsError> {
+    pub fn take(&mut self, message: CacheUpdate) -> Result<(), CacheUpdateError> {
         let is_accepted = match message {
             CacheUpdate::Part(records) if !self.listed => {
                 self.parts.extend(records);
@@ -71,11 +71,11 @@ impl CacheWriter {
                 self.mirror.apply(revision, changes)
             }
             CacheUpdate::Part(_) | CacheUpdate::Whole(_) | CacheUpdate::Changes { .. } => {
-                return Err(NewsError::OutOfOrder);
+                return Err(CacheUpdateError::OutOfOrder);
             }
         };
         if !is_accepted {
-            return Err(NewsError::Behind);
+            return Err(CacheUpdateError::Behind);
         }
         self.mirror.synced.store(self.listed, Ordering::Relaxed);
         Ok(())
@@ -135,14 +135,14 @@ mod tests {
     fn stale_or_out_of_order_messages_are_rejected() {
         let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
         let mut intake = CacheWriter::new(mirror.clone());
-        assert_eq!(intake.take(changes(1, Vec::new())), Err(NewsError::OutOfOrder));
+        assert_eq!(intake.take(changes(1, Vec::new())), Err(CacheUpdateError::OutOfOrder));
         intake.take(CacheUpdate::Part(vec![record("a", 5)])).expect("a part");
         intake.take(CacheUpdate::Whole(Revision(5))).expect("the whole");
-        assert_eq!(intake.take(CacheUpdate::Whole(Revision(6))), Err(NewsError::OutOfOrder));
-        assert_eq!(intake.take(changes(4, Vec::new())), Err(NewsError::Behind));
+        assert_eq!(intake.take(CacheUpdate::Whole(Revision(6))), Err(CacheUpdateError::OutOfOrder));
+        assert_eq!(intake.take(changes(4, Vec::new())), Err(CacheUpdateError::Behind));
         let mut another = CacheWriter::new(mirror.clone());
         another.take(CacheUpdate::Part(vec![record("a", 3)])).expect("a part");
-        assert_eq!(another.take(CacheUpdate::Whole(Revision(3))), Err(NewsError::Behind));
+        assert_eq!(another.take(CacheUpdate::Whole(Revision(3))), Err(CacheUpdateError::Behind));
         assert_eq!(mirror.local().get("a").expect("a").mod_revision, Revision(5));
     }
 }

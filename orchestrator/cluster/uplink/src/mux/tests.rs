@@ -37,35 +37,35 @@ async fn repeats(stream: &mut Box<dyn Session>, sent: &[u8]) {
 #[tokio::test]
 async fn unread_stream_does_not_block_others() {
     let (here, there) = duplex(1000);
-    let (trunk, voter) = (MuxConnection::start(here), echo(there));
-    let mut stuck = trunk.open(SessionKind::Beats).expect("a lane");
+    let (mux, voter) = (MuxConnection::start(here), echo(there));
+    let mut stuck = mux.open(SessionKind::Beats).expect("a stream");
     stuck.write_all(&vec![0; WINDOW_BYTES]).await.expect("a window is allowed");
     let much: Vec<u8> = (0..5 * WINDOW_BYTES).map(|at| (at % 251) as u8).collect();
-    let [mut one, mut two] = [(); 2].map(|()| trunk.open(SessionKind::Calls).expect("a lane"));
+    let [mut one, mut two] = [(); 2].map(|()| mux.open(SessionKind::Calls).expect("a stream"));
     tokio::join!(repeats(&mut one, &much), repeats(&mut two, &much[7..]));
     assert!(stuck.write_all(&[0]).now_or_never().is_none());
     voter.abort();
     assert_eq!(timeout(LIMIT, one.read(&mut [0])).await.expect("in time").expect("the end"), 0);
-    assert!(trunk.is_closed() && stuck.write_all(&[0]).await.is_err());
+    assert!(mux.is_closed() && stuck.write_all(&[0]).await.is_err());
 }
 
 #[tokio::test]
 async fn closed_streams_free_capacity_at_both_ends() {
     let (here, there) = duplex(1000);
-    let (trunk, _voter) = (MuxConnection::start(here), echo(there));
+    let (mux, _voter) = (MuxConnection::start(here), echo(there));
     for _ in 0..2 * STREAMS_MAX {
-        repeats(&mut trunk.open(SessionKind::Calls).expect("a lane"), b"word").await;
+        repeats(&mut mux.open(SessionKind::Calls).expect("a stream"), b"word").await;
     }
-    let all: Vec<_> = std::iter::from_fn(|| trunk.open(SessionKind::Calls).ok()).collect();
+    let all: Vec<_> = std::iter::from_fn(|| mux.open(SessionKind::Calls).ok()).collect();
     assert_eq!(all.len(), STREAMS_MAX);
-    assert!(trunk.open(SessionKind::Beats).is_ok(), "calls leave room for beats");
+    assert!(mux.open(SessionKind::Beats).is_ok(), "calls leave room for beats");
 }
 
 #[tokio::test]
 async fn multiplexing_wire_format_is_stable() {
     let (here, mut there) = duplex(1000);
-    let trunk = MuxConnection::start(here);
-    let mut stream = trunk.open(SessionKind::Beats).expect("a lane");
+    let mux = MuxConnection::start(here);
+    let mut stream = mux.open(SessionKind::Beats).expect("a stream");
     stream.write_all(b"ab").await.expect("written");
     // An unknown frame kind from a later version, then a response.
     there.write_all(b"\x09\x01\0\0\0\x01\0x\x02\x01\0\0\0\x01\0y").await.expect("written");
@@ -89,13 +89,13 @@ async fn flow_control_violation_closes_connection() {
 
 /// A connector that hands the other end of each connection to the test.
 struct FakeConnector {
-    has_trunks: bool,
+    supports_mux: bool,
     ends: Mutex<Vec<(Protocol, DuplexStream)>>,
 }
 
 impl Connect for FakeConnector {
     fn connect<'a>(&'a self, _: &'a [u8], mut protocol: Protocol) -> BoxFuture<'a, ConnectResult> {
-        if protocol == Protocol::Trunk && !self.has_trunks {
+        if protocol == Protocol::Mux && !self.supports_mux {
             protocol = Protocol::Node;
         }
         let (here, there) = duplex(1000);
@@ -104,34 +104,33 @@ impl Connect for FakeConnector {
     }
 }
 
-fn switchboard(has_trunks: bool, silence: Duration) -> (Arc<FakeConnector>, MuxTransport) {
-    let heartbeat_table = Arc::new(FakeConnector { has_trunks, ends: Mutex::default() });
-    (Arc::clone(&heartbeat_table), MuxTransport::new(heartbeat_table, silence))
+fn build_transport(supports_mux: bool, silence: Duration) -> (Arc<FakeConnector>, MuxTransport) {
+    let connector = Arc::new(FakeConnector { supports_mux, ends: Mutex::default() });
+    (Arc::clone(&connector), MuxTransport::new(connector, silence))
 }
 
 #[tokio::test]
 async fn sessions_share_a_connection_unless_voter_is_older() {
-    let (trunk, node, beat) = (Protocol::Trunk, Protocol::Node, Protocol::Beat);
-    for (has_trunks, expected) in [(true, vec![trunk]), (false, vec![node, node, beat])] {
-        let (heartbeat_table, trunks) = switchboard(has_trunks, LIMIT);
+    let (mux, node, beat) = (Protocol::Mux, Protocol::Node, Protocol::Beat);
+    for (supports_mux, expected) in [(true, vec![mux]), (false, vec![node, node, beat])] {
+        let (connector, transport) = build_transport(supports_mux, LIMIT);
         for purpose in [SessionKind::Calls, SessionKind::Beats] {
-            trunks.open(&[1], purpose).await.expect("a session");
+            transport.open(&[1], purpose).await.expect("a session");
         }
-        let made: Vec<_> =
-            heartbeat_table.ends.lock().expect("it").iter().map(|end| end.0).collect();
+        let made: Vec<_> = connector.ends.lock().expect("it").iter().map(|end| end.0).collect();
         assert_eq!(made, expected);
     }
 }
 
 #[tokio::test]
 async fn unresponsive_connection_is_replaced() {
-    let (heartbeat_table, trunks) = switchboard(true, Duration::from_nanos(1));
-    let mut first = trunks.open(&[1], SessionKind::Beats).await.expect("a session");
-    trunks.open(&[1], SessionKind::Calls).await.expect("a session");
-    assert_eq!(heartbeat_table.ends.lock().expect("it").len(), 1, "it owes nothing yet");
+    let (connector, transport) = build_transport(true, Duration::from_nanos(1));
+    let mut first = transport.open(&[1], SessionKind::Beats).await.expect("a session");
+    transport.open(&[1], SessionKind::Calls).await.expect("a session");
+    assert_eq!(connector.ends.lock().expect("it").len(), 1, "it owes nothing yet");
     first.write_all(b"beat").await.expect("written");
-    trunks.open(&[1], SessionKind::Beats).await.expect("a session");
-    assert_eq!(heartbeat_table.ends.lock().expect("it").len(), 2);
+    transport.open(&[1], SessionKind::Beats).await.expect("a session");
+    assert_eq!(connector.ends.lock().expect("it").len(), 2);
     assert_eq!(timeout(LIMIT, first.read(&mut [0])).await.expect("in time").expect("the end"), 0);
 }
 

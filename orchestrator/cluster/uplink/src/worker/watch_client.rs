@@ -8,7 +8,7 @@ use podium_api::node_watch::{HEARTBEAT_INTERVAL, RETRY};
 use podium_bootstrap::MemberList;
 use podium_peer::frame::{self, FrameError};
 use podium_store::{
-    CacheChange, CacheUpdate, CacheWriter, NewsError, Record, Revision, StoreHandle as _,
+    CacheChange, CacheUpdate, CacheUpdateError, CacheWriter, Record, Revision, StoreHandle as _,
     WatchCache,
 };
 
@@ -61,7 +61,7 @@ enum SyncError {
     #[error("cannot decompress the voter's message")]
     Decompress,
     #[error(transparent)]
-    Cache(#[from] NewsError),
+    Cache(#[from] CacheUpdateError),
 }
 
 /// Syncs the watch cache from one voter until the session fails. Returns `Ok` only if the voters were rolled back.
@@ -117,10 +117,10 @@ fn apply_list(
     writer: &mut CacheWriter,
     changes: Vec<Change>,
     revision: Revision,
-) -> Result<(), NewsError> {
+) -> Result<(), CacheUpdateError> {
     let to_record = |change| match change {
         Change::Put(put) => Ok(Record::from(put)),
-        Change::Delete(_) => Err(NewsError::OutOfOrder),
+        Change::Delete(_) => Err(CacheUpdateError::OutOfOrder),
     };
     // A certificate that a pod references is sent twice.
     let mut records = changes.into_iter().map(to_record).collect::<Result<Vec<_>, _>>()?;

@@ -180,7 +180,7 @@ impl Replicator {
         Ok(ReplicaLocation::Offered {
             address,
             offer: offer.name.clone(),
-            patience: self.timings.replica_timeout,
+            keep_alive_timeout: self.timings.replica_timeout,
         })
     }
 }

@@ -37,7 +37,7 @@ const PHASE: f64 = 0.618_033_988_75;
 pub(super) struct Node {
     pub(super) index: usize,
     site: Arc<SharedContext>,
-    trunks: Arc<MuxTransport>,
+    transport: Arc<MuxTransport>,
     voter: Arc<AnyVoter>,
     api: RemoteClient,
     /// The revision of the last received change.
@@ -75,13 +75,13 @@ impl Node {
     ) -> anyhow::Result<Arc<Self>> {
         let caller = Dialer::new(key, hollow::address(index).into(), site.pace)?;
         let line = Arc::new(NodeConnector { caller, site: Arc::clone(site) });
-        let trunks = Arc::new(MuxTransport::new(line, site.timings.overdue_after));
+        let transport = Arc::new(MuxTransport::new(line, site.timings.overdue_after));
         let voters = Voters::new(site.voters.iter().map(|voter| voter.key.clone()));
         let voter =
-            Arc::new(AnyVoter { transport: trunks.clone(), voters, next_index: index.into() });
+            Arc::new(AnyVoter { transport: transport.clone(), voters, next_index: index.into() });
         let (api, site) = (RemoteClient::new(voter.clone()), Arc::clone(site));
         let (revision, pods) = (watch::Sender::new(0), Mutex::default());
-        Ok(Arc::new(Self { index, site, trunks, voter, api, revision, pods }))
+        Ok(Arc::new(Self { index, site, transport, voter, api, revision, pods }))
     }
 
     /// Starts the watch and heartbeat tasks.
@@ -124,7 +124,7 @@ impl Node {
         was_heard: &mut bool,
     ) -> anyhow::Result<std::convert::Infallible> {
         let SharedContext { voters, timings, heartbeat_stride, .. } = &*self.site;
-        let opened = self.trunks.open(&voters[voter].key, SessionKind::Beats).await;
+        let opened = self.transport.open(&voters[voter].key, SessionKind::Beats).await;
         let session = opened.map_err(anyhow::Error::msg)?;
         let hears = (0..voters.len()).map(|voter| (crate::member::name(voter), 1)).collect();
         let (beat, pause) = (
@@ -182,7 +182,7 @@ impl Node {
             return Ok(None);
         }
         let session = self
-            .trunks
+            .transport
             .open(&self.site.voters[voter].key, SessionKind::Beats)
             .await
             .map_err(anyhow::Error::msg)?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_api::client::{EnrolmentError, JoinRequest, LocalClient, SharedClient};
+use podium_api::client::{JoinRequest, JoinRequestError, LocalClient, SharedClient};
 use podium_bootstrap::{
     BootstrapState, Bootstrapper, FormError, FormationConfig, JoinResponse, MachineIdentity,
     StateFiles,
@@ -98,7 +98,7 @@ pub(crate) async fn take_place(cluster: Cluster, node: u16, store: SimStore) {
     while enrolment.settled(&store.local()).is_none() {
         match enrolment.attempt(&client).await {
             Ok(_) => return,
-            Err(EnrolmentError::Refused(refusal)) if refusal.is_transient() => {
+            Err(JoinRequestError::Refused(refusal)) if refusal.is_transient() => {
                 Sleep::after(RETRY).await;
             }
             Err(_) => Sleep::after(TAKEN).await,

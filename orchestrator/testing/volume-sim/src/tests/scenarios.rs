@@ -135,7 +135,7 @@ fn isolated_primary_holds_writes_until_it_can_kill_its_pod() {
 #[test]
 fn pod_survives_when_primary_loses_only_the_control_plane() {
     story(2, |world| {
-        world.harm(0, Fault::Deaf, 60_000);
+        world.harm(0, Fault::StoreUnreachable, 60_000);
         world.pass(50_000);
         flushes_within(world, 5_000);
         assert_eq!(count(world, "pods killed"), 0);
@@ -336,7 +336,7 @@ fn volume_below_min_in_sync_allows_snapshots_but_no_writes_until_rebuilt() {
         world.harm(1, Fault::PowerCut, FOR_GOOD);
         within(world, 12_000, |it| count(it, "pods killed") == 1);
         assert!(!world.until(60_000, runs_on(0)));
-        let message = world.keeper(0).expect("it runs").wait_reason();
+        let message = world.reconciler(0).expect("it runs").wait_reason();
         assert!(message.ends_with("1 of 2 are in sync, and minInSyncCopies is 2"), "{message}");
         world.order_snapshot(1);
         within(world, 2_000, |it| count(it, "snapshots") == 1);

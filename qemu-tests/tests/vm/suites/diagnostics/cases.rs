@@ -192,8 +192,8 @@ pub(crate) const CASES: [Case; 15] = [
         reason: "DriverMissing",
         cause: &["VICTIM", "10ec:8139"],
         next: &["image", "driver"],
-        inject: |stage| stage.inject(&Fault::StrangeCard(stage.victim, true)),
-        heal: |stage| stage.inject(&Fault::StrangeCard(stage.victim, false)),
+        inject: |stage| stage.inject(&Fault::UnsupportedNic(stage.victim, true)),
+        heal: |stage| stage.inject(&Fault::UnsupportedNic(stage.victim, false)),
         ..MACHINE
     },
     Case {

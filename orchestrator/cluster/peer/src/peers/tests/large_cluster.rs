@@ -22,8 +22,8 @@ async fn worker_in_large_cluster_skips_discovery_but_reaches_voter() {
     until("they have parted", || !meet(&voter, &worker) && !meet(&worker, &voter)).await;
     assert!(voter.peers.known().is_empty() && worker.peers.known().len() == 1);
     assert!(voter.peers.shared.expects(IpAddr::from([127, 9, 9, 9])));
-    let session = worker.peers.open(voter.key.public(), Protocol::Trunk).await.expect("TLS");
-    assert_eq!(session.protocol(), Protocol::Trunk);
+    let session = worker.peers.open(voter.key.public(), Protocol::Mux).await.expect("TLS");
+    assert_eq!(session.protocol(), Protocol::Mux);
     worker.peers.set_crowd(None);
     until("it greets again", || meet(&worker, &voter)).await;
 }
@@ -32,6 +32,6 @@ async fn worker_in_large_cluster_skips_discovery_but_reaches_voter() {
 async fn dial_only_client_verifies_server_key() {
     let (voter, own) = (node("n1").await, key());
     let caller = Dialer::new(&own, IpAddr::from([127, 1, 0, 1]), pace()).expect("TLS");
-    caller.open(voter.address(), voter.key.public(), Protocol::Trunk).await.expect("it is the one");
-    caller.open(voter.address(), own.public(), Protocol::Trunk).await.expect_err("it is another");
+    caller.open(voter.address(), voter.key.public(), Protocol::Mux).await.expect("it is the one");
+    caller.open(voter.address(), own.public(), Protocol::Mux).await.expect_err("it is another");
 }
