@@ -1,4 +1,4 @@
-# A page that counts its visits in Redis. See docs/applications/compose.md.
+# A page that counts its visits in Redis. See docs/applications/run-compose-file.md.
 services:
   web:
     image: busybox:1.35
