@@ -1,5 +1,6 @@
 //! Source file conventions, and the test names that the documentation cites.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// The maximum number of lines in a source file. Longer files should be split.
@@ -36,6 +37,30 @@ fn source_files_have_headers_and_bounded_length() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn architecture_page_lists_the_modules_with_unsafe_code() {
+    let page = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the page");
+    let (_, section) = page.split_once("## Unsafe code").expect("the section");
+    let patterns = section.lines().filter_map(|line| line.strip_prefix("- `")?.strip_suffix('`'));
+    let listed: BTreeSet<PathBuf> =
+        patterns.flat_map(expand_braces).map(|path| root().join(path)).collect();
+    let allows_unsafe = |file: &PathBuf| {
+        let text = std::fs::read_to_string(file).expect("a source file");
+        let mut attributes = text.lines().filter(|line| line.trim_start().starts_with('#'));
+        attributes.any(|attribute| attribute.contains("unsafe_code"))
+    };
+    let allowed: BTreeSet<PathBuf> = sources().into_iter().filter(allows_unsafe).collect();
+    let differences: Vec<&PathBuf> = listed.symmetric_difference(&allowed).collect();
+    assert!(differences.is_empty(), "correct \"Unsafe code\" in ARCHITECTURE.md: {differences:?}");
+}
+
+/// Expands `a/{b,c}.rs` as a shell does.
+fn expand_braces(pattern: &str) -> Vec<String> {
+    let Some((prefix, rest)) = pattern.split_once('{') else { return vec![pattern.to_owned()] };
+    let (names, suffix) = rest.split_once('}').expect("a closing brace");
+    names.split(',').map(|name| format!("{prefix}{name}{suffix}")).collect()
 }
 
 /// Checks that the tests cited in `docs/internals/security-tests.md` exist.
