@@ -48,6 +48,7 @@ pub fn between(
 
 /// Returns the paths of the fields that differ between two values of a struct. The struct is destructured without `..`,
 /// so a new field does not compile until it is listed: with its path, or after the `;` if it is compared elsewhere.
+/// The compiler then reports that the pattern "requires `..`"; list the field instead.
 macro_rules! differing {
     ($old:expr, $new:expr, $type:ident { $($field:ident: $path:literal),+ $(; $($other:ident),+)? $(,)? }) => {{
         let $type { $($field,)+ $($($other: _,)+)? } = $old;
