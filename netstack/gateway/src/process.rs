@@ -13,6 +13,7 @@ use std::time::Duration;
 use podium_limits::{MachineSize, sizing};
 use podium_sandbox::{Privileges, Sandbox, service};
 use rustix::process::{self, Resource};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::{Options, Proxy, backend_tls, control};
 
@@ -40,12 +41,7 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
     LazyLock::force(&backend_tls::SYSTEM_CAS);
     let privileges = Privileges::Network { user, binds_low_ports: true };
     Sandbox { role: ROLE, privileges, mounts: Vec::new(), memory_bytes }.enter()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers)
-        .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .enable_io()
-        .enable_time()
-        .build()?;
+    let runtime = build_runtime(workers)?;
     let proxy = Proxy::new(Options {
         address: Ipv6Addr::UNSPECIFIED.into(),
         // A client needs a second descriptor for its backend, and UDP sessions need some too.
@@ -55,6 +51,17 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
     });
     service::report_ready()?;
     runtime.block_on(serve(Arc::new(proxy), listener))
+}
+
+/// Builds the runtime of the proxy. A single worker needs no work stealing, so it gets the cheaper scheduler.
+///
+/// # Errors
+/// The runtime's descriptors or threads cannot be created.
+pub fn build_runtime(workers: usize) -> io::Result<Runtime> {
+    let mut builder =
+        if workers == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    builder.worker_threads(workers).max_blocking_threads(BLOCKING_THREADS_MAX);
+    builder.enable_io().enable_time().build()
 }
 
 /// Accepts control connections from the node daemon, and runs periodic maintenance. Returns once the proxy has been

@@ -7,10 +7,13 @@ use std::time::Duration;
 use podium_gateway::table::{
     Action, Backend, Certificate, Condition, Port, Rule, Table, Target, TlsMode, VirtualHost,
 };
-use podium_gateway::{Options, Proxy};
+use podium_gateway::{Options, Proxy, process};
 
-#[tokio::main(worker_threads = 1)]
-async fn main() -> Result<(), Box<dyn Error>> {
+fn main() -> Result<(), Box<dyn Error>> {
+    process::build_runtime(1)?.block_on(serve())
+}
+
+async fn serve() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [plain, secure, endpoint, chain, key] = &arguments[..] else {
         return Err("usage: serve_routes PLAIN_PORT SECURE_PORT BACKEND CHAIN KEY".into());
@@ -34,5 +37,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (address, second) = (Ipv4Addr::LOCALHOST.into(), Duration::from_secs(1));
     let proxy = Proxy::new(Options { address, connections: 4096, second });
     proxy.serve(table, &[("web".to_owned(), vec![endpoint.parse()?])].into());
+    // The gateway has a thread for its control connection, and glibc and the kernel take more locks once there are two.
+    tokio::task::spawn_blocking(|| {
+        loop {
+            std::thread::park();
+        }
+    });
     std::future::pending().await
 }
