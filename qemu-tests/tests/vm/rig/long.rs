@@ -31,14 +31,17 @@ fn emulated_machine_mounts_directories_of_the_host() -> anyhow::Result<()> {
 }
 
 #[test]
-fn kernel_loads_the_bridge_module_when_a_pod_needs_it() -> anyhow::Result<()> {
+fn pod_gets_the_chosen_mtu_and_loads_the_bridge_module() -> anyhow::Result<()> {
     let project = Project::create()?;
     project.write(
         "pod.yaml",
         "{apiVersion: v1, kind: Pod, metadata: {name: nested}, spec: {containers: [
            {name: a, image: busybox, command: [sleep, '1000'], securityContext: {capabilities: {add: [NET_ADMIN]}}}]}}",
     )?;
-    project.run("podium up --offline --nodes 1 --apply pod.yaml --wait")?;
+    project.run("podium up --offline --nodes 1 --mtu 1500 --apply pod.yaml --wait")?;
+    // WireGuard takes 60 bytes.
+    let mtu = project.run("kubectl exec nested -- cat /sys/class/net/eth0/mtu")?;
+    ensure!(mtu == "1440", "{mtu}");
     let is_loaded = || {
         let modules = project.run("kubectl exec nested -- cat /proc/modules")?;
         anyhow::Ok(modules.lines().any(|line| line.starts_with("bridge ")))

@@ -113,16 +113,14 @@ fn check_restart(project: &Project) -> anyhow::Result<()> {
     )?;
     let changed = OBJECTS.replace("namespace: late}", "namespace: late}, data: {by: change}");
     project.write("rig/deploy/objects.yaml", &changed)?;
-    let output = project.run("podium up --load site.tar --mtu 1400 2>&1")?;
+    let output = project.run("podium up --load site.tar 2>&1")?;
     ensure!(output.contains("service/site stays deleted"), "{output}");
     let state = project.run(
         "kubectl get configmap edited -o jsonpath='{.data.by} '
          kubectl get configmap -n late early -o jsonpath='{.data.by} '
-         kubectl get service site --ignore-not-found -o name
-         kubectl run mtu --image nowhere.invalid/site:1 --restart Never --quiet --attach --rm \
-           --overrides '{\"spec\": {\"hostNetwork\": true}}' --command -- sh -c 'ip link | grep -o \"mtu 1400\"'",
+         kubectl get service site --ignore-not-found -o name",
     )?;
-    ensure!(state.starts_with("hand change mtu 1400"), "{state}");
+    ensure!(state == "hand change", "{state}");
     Ok(())
 }
 
