@@ -14,7 +14,7 @@ use podium_types::object;
 use serde_json::{Value, json};
 
 use crate::client::{Client, Command, Saved};
-use crate::cluster::{CLAIM, CLAIMS, Cluster, finish};
+use crate::cluster::{CLAIM, CLAIMS, Cluster, EMPTY, finish};
 
 const STEPS: u64 = 12;
 const BOTH_CLAIMS: &str = "pvc/data-db-0 pvc/wal-db-0";
@@ -117,6 +117,7 @@ impl Model {
     fn lose_machine(&mut self) {
         self.cluster.lose_machine();
         self.cluster.settle();
+        let earlier_namespace = self.cluster.get("Namespace", "shop");
         let starts = self.cluster.starts.borrow().len();
         let command = Command::Restore(
             self.backups[self.cluster.pick(self.backups.len())].clone(),
@@ -133,7 +134,15 @@ impl Model {
         let requested = self.list_requested(&command);
         let expected: Vec<u64> =
             CLAIMS.iter().filter_map(|claim| requested[*claim].as_u64()).collect();
-        let found = self.cluster.starts.borrow()[starts..].to_vec();
+        let mut found = self.cluster.starts.borrow()[starts..].to_vec();
+        // A restore cannot reserve claims in a namespace that does not exist. If a GitOps tool recreates a deleted one
+        // first, that tool's pod starts on new volumes, and the restore must still replace them.
+        let namespace = self.cluster.get("Namespace", "shop");
+        let is_recreated_by_tool = object::uid(&namespace) != object::uid(&earlier_namespace)
+            && Mark::read(&namespace).is_none();
+        if is_recreated_by_tool && found.len() > 1 && found[0] == [EMPTY; 2] {
+            found.remove(0);
+        }
         assert!(
             found.iter().all(|contents| *contents == expected),
             "rule 1: pods started on {found:?} instead of {expected:?}"
@@ -323,6 +332,11 @@ impl Model {
 fn seeded_sequences_keep_the_rules() {
     let first = std::env::var("PODIUM_SEED").map_or(0, |seed| seed.parse().unwrap());
     run(first..first + 12);
+}
+
+#[test]
+fn restore_replaces_the_volumes_of_a_namespace_that_a_gitops_tool_recreates_first() {
+    run(977..978);
 }
 
 /// The bug breaks rule 1 when it keeps a used volume, and rule 3 when it copies over one.
