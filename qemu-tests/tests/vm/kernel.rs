@@ -39,7 +39,8 @@ $b poweroff -f
 /// The scale tests are skipped: they do not depend on the kernel and take minutes here.
 #[test]
 fn dataplane_tests_pass_on_shipped_kernel() -> anyhow::Result<()> {
-    let modules = "$($b sed -n -E 's/^load (data|late) //p' index)";
+    // The tests connect their nodes with a bridge.
+    let modules = "bridge $($b sed -n -E 's/^load (data|late) //p' index)";
     run("PODIUM_DATAPLANE_TESTS", modules, "PODIUM_TEST_WIREGUARD=1", "--skip scale::")
 }
 
