@@ -139,7 +139,10 @@ fn bad_offers(shipped: &[u8]) -> anyhow::Result<Vec<(&'static str, &'static str,
         (
             "config",
             "it does not read the config",
-            says(&format!("\nconfig={LEVEL}"), "\nconfig=0")?,
+            says(
+                &format!("\nconfig={LEVEL}"),
+                &format!("\nconfig={}", "0".repeat(LEVEL.to_string().len())),
+            )?,
         ),
         (
             "store",
