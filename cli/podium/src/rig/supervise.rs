@@ -213,6 +213,8 @@ impl Supervisor {
     /// Waits for the console readiness reports, which trail the API slightly, and for a learner's restart, which would
     /// break the first commands.
     fn wait_for_reports(&mut self, client: &mut Connection) -> anyhow::Result<()> {
+        let time_left = self.timeout.map(|limit| limit.saturating_sub(self.started.elapsed()));
+        let limit = time_left.map_or(REPORT_LIMIT, |time_left| time_left.min(REPORT_LIMIT));
         let are_all_ready = || {
             self.forward_progress(client)?;
             let has_reports = self.rig.boots().all(BootProgress::is_ready);
@@ -220,7 +222,7 @@ impl Supervisor {
                 has_reports && self.rig.cluster.awaits_learner().is_ok_and(|waits| !waits);
             Ok(is_settled.then_some(()))
         };
-        progress::until(REPORT_LIMIT, Duration::from_millis(50), are_all_ready).map(drop)
+        progress::until(limit, Duration::from_millis(50), are_all_ready).map(drop)
     }
 
     /// Forwards console progress to the client.
@@ -241,7 +243,9 @@ impl Supervisor {
         loop {
             self.forward_progress(client)?;
             let missing = self.rig.cluster.not_ready();
-            if missing.as_ref().is_ok_and(Vec::is_empty) {
+            // The request can wait for the API, which starts with the nodes' stored conditions.
+            let is_late = self.started.elapsed() > limit;
+            if !is_late && missing.as_ref().is_ok_and(Vec::is_empty) {
                 return Ok(LoopControl::Next);
             }
             if self.stop.load(Ordering::Relaxed) || has_disconnected(client) {
@@ -252,7 +256,7 @@ impl Supervisor {
                 bail!("{} powered off unexpectedly\n{consoles}", machine_name(index));
             }
             let delays = self.describe_delays(missing.ok());
-            if self.started.elapsed() > limit {
+            if is_late {
                 let logs = self.rig.cluster.layout().cluster().join("machines");
                 let message = format!(
                     "not ready after {}s:\n{}\nthe console logs are in {}",
@@ -275,6 +279,7 @@ impl Supervisor {
     /// Says what each machine that is not Ready waits for. `missing` is `None` while the API does not answer.
     fn describe_delays(&mut self, missing: Option<Vec<u16>>) -> Vec<String> {
         let has_api = missing.is_some();
+        let missing = missing.filter(|machines| !machines.is_empty());
         let machines = missing.unwrap_or_else(|| self.rig.cluster.on());
         let describe = |index: u16| {
             let boot = self.rig.boots().nth(index.into());
