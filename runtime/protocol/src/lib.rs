@@ -13,6 +13,8 @@
 //! - [`Request::Exec`] returns [`Reply::ExecStarted`], then [`Reply::ExecExited`]. Closing the connection earlier kills
 //!   the process.
 //!
+//! The reply to a [`Request::Create`] that populates volumes waits for the copy. Nothing may be sent meanwhile.
+//!
 //! # Files and cgroups
 //!
 //! - `<dir>/pod.bin`: the `PodConfig`.

@@ -20,6 +20,8 @@ pub(crate) enum Mode {
     Requesting,
     /// The client has subscribed and receives events.
     Subscribed,
+    /// The client waits for a container whose volumes are being populated.
+    Populating,
     /// The client waits for the exit of the exec'd process with this PID.
     Exec(i32),
     /// The client is attached to the container with this number.

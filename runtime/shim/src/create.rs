@@ -122,7 +122,7 @@ pub(crate) fn create(
 }
 
 /// Validates the configuration before anything is created.
-fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
+pub(crate) fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     let invalid = |message: String| Err(failure::new(FailureKind::InvalidConfig, message));
     let is_id_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     for id in config.cgroup_name.iter().chain([&config.id]) {
@@ -160,6 +160,10 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     }
     if pod.users.is_some() && !config.devices.is_empty() {
         return invalid("a pod with hostUsers: false cannot use devices".to_owned());
+    }
+    if let Some(population) = config.populations.first().filter(|_| pod.users.is_some()) {
+        let volume = &population.volume;
+        return invalid(format!("cannot populate volume {volume:?}: the pod has hostUsers: false"));
     }
     for mount in &config.mounts {
         let has_source = mount.source.starts_with('/') || !mount.layers.is_empty();

@@ -242,7 +242,8 @@ fn read_from_child(stream: &UnixStream, child: Pid, timeout: Duration) -> io::Re
     })
 }
 
-fn close_all_but([left, right]: [RawFd; 2]) -> io::Result<()> {
+/// Closes a forked child's descriptors, except the standard streams and these.
+pub(crate) fn close_all_but([left, right]: [RawFd; 2]) -> io::Result<()> {
     let low = left.min(right);
     let high = left.max(right);
     for (first, last) in [(3, low - 1), (low + 1, high - 1), (high + 1, RawFd::MAX)] {

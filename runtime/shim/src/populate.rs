@@ -13,6 +13,7 @@
 //!
 //! Other pods can change the volume meanwhile, so every access goes through a descriptor and follows no symlink.
 
+pub(crate) mod copier;
 #[cfg(test)]
 mod tests;
 mod tree_writer;
@@ -20,7 +21,6 @@ mod tree_writer;
 use std::ffi::OsString;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use podium_shim_protocol::POPULATED_DIRECTORY;
@@ -38,9 +38,6 @@ const LOCK: &str = "lock";
 const PARTIAL: &str = "partial";
 const READY: &str = "ready";
 const POPULATED: &str = "populated";
-/// How long to wait for another pod's copy. The shim serves no request meanwhile, and the agent retries a failed start.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-const LOCK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The initial content, at a path that no container can change.
 pub(crate) enum Source {
@@ -54,8 +51,6 @@ pub(crate) enum Source {
 pub(crate) enum PopulateError {
     #[error("cannot open the volume")]
     Open(#[source] io::Error),
-    #[error("another pod is populating it")]
-    Busy,
     #[error("cannot copy the content")]
     Copy(#[source] io::Error),
     #[error("cannot move the content into place")]
@@ -68,7 +63,7 @@ pub(crate) fn populate(path: &Path, source: &Source) -> Result<(), PopulateError
     if volume.has(POPULATED).map_err(PopulateError::Open)? {
         return Ok(());
     }
-    let _lock = volume.lock()?;
+    let _lock = volume.lock().map_err(PopulateError::Open)?;
     volume.stage(source).map_err(PopulateError::Copy)?;
     volume.commit().map_err(PopulateError::Commit)
 }
@@ -96,22 +91,13 @@ impl Volume {
         }
     }
 
-    /// Excludes other pods until the result is dropped. NFS would lock a directory only on this node.
-    fn lock(&self) -> Result<OwnedFd, PopulateError> {
+    /// Waits for other pods, and excludes them until the result is dropped. NFS would lock a directory only on this
+    /// node.
+    fn lock(&self) -> io::Result<OwnedFd> {
         let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = openat(&self.state, LOCK, flags, Mode::RUSR | Mode::WUSR)
-            .map_err(|error| PopulateError::Open(error.into()))?;
-        let started = Instant::now();
-        loop {
-            match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => return Ok(file),
-                Err(Errno::WOULDBLOCK) if started.elapsed() < LOCK_TIMEOUT => {
-                    std::thread::sleep(LOCK_INTERVAL);
-                }
-                Err(Errno::WOULDBLOCK) => return Err(PopulateError::Busy),
-                Err(error) => return Err(PopulateError::Open(error.into())),
-            }
-        }
+        let file = openat(&self.state, LOCK, flags, Mode::RUSR | Mode::WUSR)?;
+        flock(&file, FlockOperation::LockExclusive)?;
+        Ok(file)
     }
 
     /// Copies a volume's initial content into the staging directory `partial`, and renames that to `ready` once it is

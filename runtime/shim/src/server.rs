@@ -3,6 +3,7 @@
 //! libcontainer waits for its own helper processes while it creates a container. Only this single-threaded loop reaps
 //! children, so the loop cannot reap those helpers first.
 
+mod populations;
 mod requests;
 mod streams;
 
@@ -17,6 +18,7 @@ use podium_shim_protocol::{Event, ExecExit, PodStatus, Reply, paths, record};
 use rustix::event::epoll::EventFlags;
 use rustix::process::{WaitOptions, wait};
 
+use self::populations::Population;
 use crate::cgroup::ManagedCgroup;
 use crate::client::{Client, Mode};
 use crate::container::{Container, ProcessExit, State, decode_wait_status};
@@ -29,8 +31,8 @@ use crate::{failure, time};
 /// The poll interval while a container is exiting or a cgroup is draining. SIGCHLD normally wakes the loop earlier.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Interval for checking whether slow attached clients have timed out, which takes minutes.
-const ATTACH_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for checking whether slow attached clients or populations have timed out.
+const LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Size of one read from a container's output. It is small, because output of empty lines grows forty-fold when
 /// formatted for the log.
@@ -45,6 +47,7 @@ pub(crate) struct Server {
     removals: Option<Removals>,
     clients: BTreeMap<u64, Client>,
     containers: Vec<Container>,
+    populations: Vec<Population>,
     /// Cgroups of removed containers that could not be deleted yet.
     leftovers: Vec<ManagedCgroup>,
     buffer: Vec<u8>,
@@ -76,6 +79,7 @@ impl Server {
             removals: None,
             clients: BTreeMap::new(),
             containers: Vec::new(),
+            populations: Vec::new(),
             leftovers: Vec::new(),
             buffer: vec![0; READ_BYTES],
             is_shutting_down: false,
@@ -113,7 +117,7 @@ impl Server {
         let is_paused = self.containers.iter().any(|container| container.is_output_paused);
         let mut attachments = self.containers.iter().flat_map(|container| &container.attachments);
         let input_ended = attachments.any(|attachment| attachment.input_ended_at.is_some());
-        (is_paused || input_ended).then_some(ATTACH_POLL_INTERVAL)
+        (is_paused || input_ended || !self.populations.is_empty()).then_some(LIMIT_POLL_INTERVAL)
     }
 
     fn watch_removals(&mut self) -> io::Result<()> {
@@ -188,7 +192,7 @@ impl Server {
         let Some(client) = self.clients.remove(&number) else { return };
         self.poll.remove(&client.stream, number);
         match client.mode {
-            Mode::Requesting | Mode::Subscribed => {}
+            Mode::Requesting | Mode::Subscribed | Mode::Populating => {}
             Mode::Exec(pid) => {
                 // The process is a session leader, so this also kills its children unless they left the process group.
                 let group = nix::unistd::Pid::from_raw(pid);
@@ -229,7 +233,8 @@ impl Server {
         }
     }
 
-    /// Handles the exit of a child: the pause process, a sandbox, a container's init process or an exec'd process.
+    /// Handles the exit of a child: the pause process, a sandbox, a container's init process, a copier or an exec'd
+    /// process.
     fn process_ended(&mut self, pid: i32, end: ProcessExit) {
         // When the pause process exits, its PID namespace is empty and unusable, so the pod needs a new shim.
         self.is_shutting_down |= self.pod.pause.as_ref().is_some_and(|pause| pause.pid == pid);
@@ -245,6 +250,7 @@ impl Server {
             container.on_init_exit(end, now);
             return;
         }
+        self.finish_population(pid, end);
         self.report_exec_exit(pid, end);
     }
 
@@ -267,8 +273,9 @@ impl Server {
         }
     }
 
-    /// Completes deferred work: cgroup removal, attach timeouts and exit records.
+    /// Completes deferred work: cgroup removal, timeouts and exit records.
     fn settle(&mut self) {
+        self.limit_populations();
         self.leftovers.retain(|group| !group.remove());
         let attachments = self.containers.iter().flat_map(|container| &container.attachments);
         let ended: Vec<u64> = attachments

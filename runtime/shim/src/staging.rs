@@ -112,7 +112,7 @@ pub(crate) fn layers(
 }
 
 /// Mounts an image's layers at a directory next to `point`, and returns that directory.
-fn stack(
+pub(crate) fn stack(
     image: &[String],
     point: &Path,
     users: Option<&UserNamespace>,

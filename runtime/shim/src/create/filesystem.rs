@@ -4,16 +4,13 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use podium_shim_protocol::{
-    ContainerConfig, Failure, FailureKind, InitialContent, Mount, POD_IDS, Population,
-};
+use podium_shim_protocol::{ContainerConfig, Failure, FailureKind, Mount, POD_IDS};
 
 use super::ContainerDir;
 use crate::confined_root::ConfinedRoot;
 use crate::identity::{self, Identity, IdentityError};
 use crate::mount_points::{KERNEL_MOUNTS, MountTree, cannot_mount};
 use crate::pod::Pod;
-use crate::populate::{self, Source};
 use crate::rootfs::{self, RootError};
 use crate::staging::{self, StagingError};
 use crate::{anonymous_volumes, failure};
@@ -31,7 +28,6 @@ pub(super) fn prepare(
     let mut identity = identify(pod, config, &root)?;
     let mut tree = MountTree::new(&root, &pod.shm).map_err(failed("open", &root))?;
 
-    populate_volumes(pod, config, &tree, &root)?;
     let mut pending = Vec::new();
     let anonymous = as_pod_root(pod, || anonymous_volumes::select(config, &tree))?;
     for (number, path) in anonymous.iter().enumerate() {
@@ -70,33 +66,6 @@ pub(super) fn prepare(
         identity.home = home;
     }
     Ok((mounts, identity))
-}
-
-/// Populates the volumes. `tree` must have no mounts yet, so that paths resolve in the image alone.
-fn populate_volumes(
-    pod: &Pod,
-    config: &ContainerConfig,
-    tree: &MountTree,
-    root: &Path,
-) -> Result<(), Failure> {
-    for Population { volume, path, content } in &config.populations {
-        let context = format!("cannot populate volume {volume:?}");
-        if pod.users.is_some() {
-            let message = format!("{context}: the pod has hostUsers: false");
-            return Err(failure::new(FailureKind::InvalidConfig, message));
-        }
-        let source = match content {
-            InitialContent::Archive(directory) => Source::Archive(directory.into()),
-            InitialContent::Image(directory) => {
-                let resolved = tree.resolve(Path::new(directory));
-                let resolved = resolved.map_err(failed("resolve", Path::new(directory)))?;
-                Source::Directory(root.iter().chain(resolved.iter().skip(1)).collect())
-            }
-        };
-        populate::populate(Path::new(path), &source)
-            .map_err(|error| failure::with_context(FailureKind::System, &context, &error))?;
-    }
-    Ok(())
 }
 
 fn mount_root(pod: &Pod, config: &ContainerConfig, folder: &ContainerDir) -> Result<(), Failure> {

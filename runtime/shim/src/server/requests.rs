@@ -23,7 +23,11 @@ impl Server {
                 self.set_mode(number, Mode::Subscribed);
                 Ok(Reply::Status(status))
             }
-            Request::Create(config) => self.create(*config),
+            Request::Create(config) if config.populations.is_empty() => self.create(*config),
+            Request::Create(config) => match self.populate(number, *config) {
+                Ok(()) => return true,
+                Err(failure) => Err(failure),
+            },
             Request::Start { id } => self.start(&id),
             Request::Signal { id, signal, all } => self.signal(&id, signal, all),
             Request::Remove { id } => self.remove(&id),
@@ -52,7 +56,7 @@ impl Server {
     }
 
     /// Creates a container, starts to log its output, and notifies subscribers.
-    fn create(&mut self, config: ContainerConfig) -> Result<Reply, Failure> {
+    pub(super) fn create(&mut self, config: ContainerConfig) -> Result<Reply, Failure> {
         if self.containers.iter().any(|container| container.id == config.id) {
             return Err(failure::new(
                 FailureKind::AlreadyExists,
@@ -190,6 +194,7 @@ impl Server {
     }
 
     fn stop_pod(&mut self) -> Result<Reply, Failure> {
+        self.cancel_populations();
         for container in &self.containers {
             container.kill()?;
         }
@@ -204,6 +209,7 @@ impl Server {
                 "cannot shut down the shim: a container has not exited",
             ));
         }
+        self.cancel_populations();
         for container in std::mem::take(&mut self.containers) {
             let _ = container.group.remove();
             ContainerDir::new(&self.pod, &container.id)

@@ -7,6 +7,7 @@ mod lifecycle;
 mod long;
 mod mounts;
 mod namespaces;
+mod populations;
 mod processes;
 mod security;
 mod streams;
