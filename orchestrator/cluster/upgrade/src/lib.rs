@@ -296,8 +296,15 @@ impl OsUpgrader {
         let running = self.running;
         let mut digests = self.digests.lock().await;
         let mut cache = std::mem::take(&mut *digests);
-        let scanned =
-            spawn_blocking(move || (slot_inventory::scan(&status, running, &mut cache), cache));
+        let assessment_record = self.context.attempt_file.with_file_name(previous_image::FILE_NAME);
+        let keys = self.context.keys.clone();
+        let scanned = spawn_blocking(move || {
+            let mut inventory = slot_inventory::scan(&status, running, &mut cache);
+            let inactive = inventory.inactive.as_ref();
+            inventory.previous_image =
+                previous_image::confirm(&assessment_record, &inventory.running, inactive, &keys);
+            (inventory, cache)
+        });
         match scanned.await {
             Ok((mut inventory, cache)) => {
                 *digests = cache;
@@ -335,16 +342,6 @@ impl OsUpgrader {
         let inspect_host = || (required_drivers::in_use(Path::new("/sys")), free_memory_bytes());
         let (drivers, memory_bytes) = spawn_blocking(inspect_host).await.unwrap_or_default();
         let inventory = self.inventory.borrow().clone();
-        // The inactive slot's image counts as the previous one if it has passed boot assessment on this machine.
-        let assessment_record = self.context.attempt_file.with_file_name(previous_image::FILE_NAME);
-        let find_previous_digest = move || {
-            previous_image::confirm(
-                &assessment_record,
-                &inventory.running,
-                inventory.inactive.as_ref(),
-            )
-        };
-        let previous_digest = spawn_blocking(find_previous_digest).await.unwrap_or_default();
         let usage = self.observe_usage().await;
         PreflightInputs {
             name: self.name().to_owned(),
@@ -353,7 +350,7 @@ impl OsUpgrader {
             usage,
             slots: self.context.slots.borrow().clone(),
             keys: self.context.keys.clone(),
-            previous_digest,
+            previous_image: inventory.previous_image,
             config: self.context.config,
             store: self.store_level().0,
             drivers,

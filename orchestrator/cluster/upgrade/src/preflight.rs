@@ -1,5 +1,5 @@
-//! OS upgrade preflight checks, without I/O. Each failure reports a finding and a remedy; docs/operate/upgrades.md
-//! lists them.
+//! OS upgrade preflight checks, without I/O. Each failure reports a finding and a remedy;
+//! docs/operate/how-upgrades-work.md lists them.
 //!
 //! Checks run cheapest first: the request, the image header, then the whole image. Nothing is written to the boot
 //! partition until all pass.
@@ -18,6 +18,7 @@ use podium_types::{OsImage, OsRefusal};
 use ring::signature::{ED25519, UnparsedPublicKey};
 
 use crate::losses::{self, Loss};
+use crate::previous_image::PreviousImage;
 use crate::usage::Usage;
 
 /// The machine state that an image is checked against.
@@ -33,8 +34,7 @@ pub(crate) struct PreflightInputs {
     pub(crate) slots: SlotsStatus,
     /// Trusted Ed25519 signing keys from the machine config, if any.
     pub(crate) keys: Vec<[u8; 32]>,
-    /// The digest of the inactive slot's image, if it has run here and passed boot assessment.
-    pub(crate) previous_digest: Option<String>,
+    pub(crate) previous_image: Option<PreviousImage>,
     /// The format version (level) of the machine config.
     pub(crate) config: u32,
     /// The feature level (store format version) of the cluster state.
@@ -56,7 +56,7 @@ pub(crate) struct PreflightInputs {
 impl PreflightInputs {
     /// Whether a reboot into this image returns to the one that ran before.
     pub(crate) fn is_rollback(&self, image: &OsImage) -> bool {
-        self.previous_digest.as_ref() == Some(&image.digest)
+        self.previous_image.as_ref().is_some_and(|previous| previous.digest == image.digest)
     }
 
     /// Lists what the machine would lose with the image that has this manifest.
@@ -88,7 +88,9 @@ pub(crate) fn check_request(
     });
     // The boot loader falls back to that image anyway, and the cluster knows no signature of the one that was first
     // installed.
-    let keys = if machine.is_rollback(image) { &[] } else { machine.keys.as_slice() };
+    let previous = machine.previous_image.as_ref().filter(|_| machine.is_rollback(image));
+    let is_exempt = previous.is_some_and(|previous| !previous.needs_signature);
+    let keys = if is_exempt { &[] } else { machine.keys.as_slice() };
     [check_firmware(&machine.slots), check_signature(image, keys), version]
         .into_iter()
         .chain([fallback.err(), quorum.err()])

@@ -1,29 +1,60 @@
-//! Record of the images in the boot slots that have passed boot assessment on this machine. A return to one needs no
-//! signature.
+//! Record of the images in the boot slots that have passed boot assessment on this machine, with the upgrade keys that
+//! the machine trusted while each last ran. A return to one needs no signature while those keys are still trusted.
 //!
 //! The slots themselves do not keep that: a file gets a boot counter again when a rollback starts, or when a rollback
 //! leaves it.
+//!
+//! Each image has a line with its digest, and a line `DIGEST KEY` for each key. 0.4.0 ignores the latter.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use podium_node_common::atomic_file;
 use podium_types::OsSlot;
 
 /// The name of the record, in the directory of the boot attempt record.
 pub(crate) const FILE_NAME: &str = "previous";
 
-/// Updates the record at `path`, and returns the digest of the inactive slot's image if that has passed boot assessment
-/// here. Blocks.
-pub(crate) fn confirm(path: &Path, running: &OsSlot, other: Option<&OsSlot>) -> Option<String> {
-    // Without a readable record, the image only needs a signature again.
+/// The inactive slot's image, which has run here and passed boot assessment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PreviousImage {
+    pub(crate) digest: String,
+    /// Whether a key has been removed since it ran. That key may have signed it.
+    pub(crate) needs_signature: bool,
+}
+
+/// The keys in base64, by image digest.
+type Record = BTreeMap<String, BTreeSet<String>>;
+
+/// Updates the record at `path`, and returns the inactive slot's image if that has passed boot assessment here. Blocks.
+pub(crate) fn confirm(
+    path: &Path,
+    running: &OsSlot,
+    other: Option<&OsSlot>,
+    keys: &[[u8; 32]],
+) -> Option<PreviousImage> {
+    // Without a readable record, an image that is not blessed only needs a signature again.
     let recorded = fs::read_to_string(path).unwrap_or_default();
-    let has_passed =
-        |slot: &&OsSlot| slot.blessed || recorded.lines().any(|digest| digest == slot.digest);
-    let passed = [running].into_iter().chain(other).filter(has_passed);
-    let mut digests: Vec<&str> = passed.map(|slot| slot.digest.as_str()).collect();
-    digests.sort_unstable();
-    let updated = digests.join("\n");
+    let mut record = parse(&recorded);
+    let trusted: BTreeSet<String> = keys.iter().map(|key| STANDARD.encode(key)).collect();
+    let other = other.filter(|slot| !slot.digest.is_empty());
+    // A slot that cannot be read now may still have its image.
+    if let Some(other) = other {
+        record.retain(|digest, _| *digest == running.digest || *digest == other.digest);
+    }
+    for slot in [running].into_iter().chain(other).filter(|slot| slot.blessed) {
+        record.entry(slot.digest.clone()).or_default();
+    }
+    for (digest, keys) in &mut record {
+        // 0.4.0 recorded no keys.
+        if *digest == running.digest || keys.is_empty() {
+            keys.clone_from(&trusted);
+        }
+    }
+    let updated = print(&record);
     if !running.digest.is_empty() && updated != recorded {
         let directory = fs::create_dir_all(path.parent().unwrap_or(path));
         if let Err(error) = directory.and_then(|()| atomic_file::replace(path, updated.as_bytes()))
@@ -31,24 +62,65 @@ pub(crate) fn confirm(path: &Path, running: &OsSlot, other: Option<&OsSlot>) -> 
             tracing::warn!(%error, "cannot record the images that have passed boot assessment");
         }
     }
-    other.filter(has_passed).map(|slot| slot.digest.clone())
+    let (digest, keys) = record.remove_entry(&other?.digest)?;
+    Some(PreviousImage { digest, needs_signature: !keys.is_subset(&trusted) })
+}
+
+fn parse(text: &str) -> Record {
+    let mut record = Record::new();
+    for line in text.lines() {
+        let mut words = line.split(' ').map(str::to_owned);
+        if let Some(digest) = words.next() {
+            record.entry(digest).or_default().extend(words);
+        }
+    }
+    record
+}
+
+fn print(record: &Record) -> String {
+    let mut lines = Vec::new();
+    for (digest, keys) in record {
+        lines.push(digest.clone());
+        lines.extend(keys.iter().map(|key| format!("{digest} {key}")));
+    }
+    lines.join("\n")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn slot(digest: &str, blessed: bool) -> OsSlot {
+        OsSlot { digest: digest.to_owned(), blessed, ..OsSlot::default() }
+    }
+
+    #[test]
+    fn previous_image_needs_a_signature_once_a_key_of_its_time_is_removed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join(FILE_NAME);
+        let needs_signature = |running, other, keys: &[[u8; 32]]| {
+            let previous = confirm(&path, &slot(running, true), Some(&slot(other, true)), keys);
+            previous.expect("it is blessed").needs_signature
+        };
+        let [first, second, third] = [[1; 32], [2; 32], [3; 32]];
+        fs::write(&path, "new\nold").expect("a record of 0.4.0");
+        assert!(!needs_signature("new", "old", &[first]));
+        assert!(!needs_signature("new", "old", &[first, second]), "a key was added");
+        assert_eq!(confirm(&path, &slot("new", true), None, &[second]), None);
+        assert!(needs_signature("new", "old", &[second]));
+        assert!(needs_signature("new", "old", &[second]), "the removal stays known");
+
+        confirm(&path, &slot("new", true), None, &[third]);
+        assert!(!needs_signature("next", "new", &[third]), "a failed upgrade can return");
+    }
+
     #[test]
     fn image_that_has_passed_stays_known_while_it_is_in_a_slot() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("os/previous");
-        let slot = |digest: &str, blessed| OsSlot {
-            digest: digest.to_owned(),
-            blessed,
-            ..OsSlot::default()
-        };
         let check = |running, other, blessed| {
-            confirm(&path, &slot(running, true), Some(&slot(other, blessed)))
+            confirm(&path, &slot(running, true), Some(&slot(other, blessed)), &[])
+                .map(|previous| previous.digest)
         };
         assert_eq!(check("new", "old", false), None);
         assert_eq!(check("new", "old", true).as_deref(), Some("old"));
@@ -67,13 +139,15 @@ mod tests {
             blessed: true,
             ..OsSlot::default()
         });
-        confirm(&path, &running, Some(&other));
+        confirm(&path, &running, Some(&other), &[]);
         let text = fs::read(&path).expect("the record");
         other.blessed = false;
-        assert_eq!(confirm(&path, &running, Some(&other)), Some(other.digest));
-        podium_formats::Format::new("previous-images", 1)
+        let previous = confirm(&path, &running, Some(&other), &[[7; 32]]);
+        assert_eq!(previous, Some(PreviousImage { digest: other.digest, needs_signature: false }));
+        podium_formats::Format::new("previous-images", 2)
             .bytes("name", FILE_NAME)
             .bytes("text", text)
+            .bytes("keys", fs::read(&path).expect("the record"))
             .check();
     }
 }

@@ -9,6 +9,7 @@ use podium_init::slots::{Partition, Slot, booted_from};
 use podium_types::OsSlot;
 
 use super::inspect::{ImageInfo, examine};
+use super::previous_image::PreviousImage;
 
 /// The contents of the boot slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,6 +28,8 @@ pub struct SlotInventory {
     pub(crate) inactive_manifest: Option<Arc<Manifest>>,
     /// What the machine would lose by booting the inactive slot. [`scan`] leaves it empty.
     pub(crate) warnings: Vec<String>,
+    /// [`scan`] leaves it empty.
+    pub(crate) previous_image: Option<PreviousImage>,
     /// Size of the largest image that can be staged.
     pub(crate) free_bytes: u64,
     /// The store format version (feature level) that the images in all slots support. `None` until a slot has been

@@ -31,7 +31,7 @@ fn machine() -> PreflightInputs {
         usage: Usage::default(),
         slots: SlotsStatus { partition: Some("/dev/vda1".into()), ..SlotsStatus::default() },
         keys: Vec::new(),
-        previous_digest: None,
+        previous_image: None,
         config: 1,
         store: 2,
         drivers: BTreeMap::from([("virtio_blk".to_owned(), "vda".to_owned())]),
@@ -170,13 +170,19 @@ fn running_version_is_accepted_only_with_another_build_id() {
     }
 }
 
+fn previous(digest: String, needs_signature: bool) -> PreviousImage {
+    PreviousImage { digest, needs_signature }
+}
+
 #[test]
-fn rollback_to_the_image_that_ran_before_needs_no_signature() {
+fn rollback_to_the_image_that_ran_before_needs_a_signature_only_after_a_key_was_removed() {
     let mut upgrade = good();
     upgrade.machine.keys = vec![[7; 32]];
-    upgrade.machine.previous_digest = Some(format!("sha256:{}", "cd".repeat(32)));
+    upgrade.machine.previous_image = Some(previous(format!("sha256:{}", "cd".repeat(32)), false));
     assert_eq!(refusals(&upgrade)[0].0, "signature");
-    upgrade.machine.previous_digest = Some(upgrade.image.digest.clone());
+    upgrade.machine.previous_image = Some(previous(upgrade.image.digest.clone(), true));
+    assert_eq!(refusals(&upgrade)[0].0, "signature");
+    upgrade.machine.previous_image = Some(previous(upgrade.image.digest.clone(), false));
     assert_eq!(refusals(&upgrade), []);
 }
 
@@ -198,7 +204,7 @@ fn loss_of_a_used_module_is_refused_unless_accepted_or_a_rollback() {
     assert_eq!(check_losses(&manifest(), &image(), &accepted, &machine), None);
     let unrecorded = Manifest { record: None, ..manifest() };
     assert_eq!(check_losses(&unrecorded, &image(), &[], &machine), None);
-    machine.previous_digest = Some(image().digest);
+    machine.previous_image = Some(previous(image().digest, false));
     assert_eq!(check_losses(&manifest(), &image(), &[], &machine), None);
 }
 

@@ -16,7 +16,7 @@ fn machine() -> PreflightInputs {
         usage: crate::usage::Usage::default(),
         slots: SlotsStatus::default(),
         keys: Vec::new(),
-        previous_digest: None,
+        previous_image: None,
         config: 0,
         store: 0,
         drivers: [].into(),
