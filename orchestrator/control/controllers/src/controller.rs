@@ -21,6 +21,7 @@ use crate::machines::node_lease::NodeLease;
 use crate::machines::node_lifecycle::NodeLifecycle;
 use crate::machines::reboot_cordon::RebootCordon;
 use crate::machines::taint_eviction::TaintEviction;
+use crate::machines::token_expiry::TokenExpiry;
 use crate::networking::endpoint_slice::EndpointSliceController;
 use crate::networking::endpoints::{EndpointsController, MirrorController};
 use crate::networking::ip_address::AddressController;
@@ -212,5 +213,6 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(RollbackController),
         Box::new(Rebalancer),
         Box::new(ResourceClaimController),
+        Box::new(TokenExpiry),
     ]
 }

@@ -7,4 +7,5 @@ pub mod node_lease;
 pub mod node_lifecycle;
 pub mod reboot_cordon;
 pub mod taint_eviction;
+pub mod token_expiry;
 pub mod voters;

@@ -31,6 +31,7 @@ use podium_types::kinds::podium::address_pool::AddressPool;
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::kinds::podium::announcement::Announcement;
 use podium_types::kinds::podium::bgp_peer::BgpPeer;
+use podium_types::kinds::podium::join_token::JoinToken;
 use podium_types::kinds::podium::machine_operation::MachineOperation;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::kinds::podium::scheduler_profile::SchedulerProfile;
@@ -117,6 +118,7 @@ pub enum TypedView {
     AddressPool(Arc<AddressPool>),
     Announcement(Arc<Announcement>),
     BgpPeer(Arc<BgpPeer>),
+    JoinToken(Arc<JoinToken>),
     Claim(Arc<storage::Claim>),
     Volume(Arc<storage::Volume>),
     Class(Arc<storage::Class>),
@@ -256,11 +258,12 @@ typed! {
     AddressPool => resources::ADDRESS_POOLS,
     Announcement => resources::ANNOUNCEMENTS,
     BgpPeer => resources::BGP_PEERS,
+    JoinToken => resources::JOIN_TOKENS,
 }
 
 whole! {
     MachineOperation, NetworkPolicy, PodRoster,
-    APIService, AddressPool, Announcement, BgpPeer,
+    APIService, AddressPool, Announcement, BgpPeer, JoinToken,
     Namespace, Node, Service, EndpointSlice, Endpoints, IPAddress, ServiceCIDR, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget,
     Lease, CertificateSigningRequest, ClusterRole, Machine, ClusterUpgrade, StatefulSet, DaemonSet, ControllerRevision, Job, CronJob,
     HorizontalPodAutoscaler, FlowSchema, SchedulerProfile, Allotment, ReplicatedVolume,

@@ -25,7 +25,10 @@ pub(super) fn definitions() -> [(&'static str, Value); 3] {
     );
     let status = object(
         "JoinTokenStatus reports token usage.",
-        &json!({"used": number("int64", "Number of machines that joined while the token had a use limit.")}),
+        &json!({
+            "used": number("int64", "Number of machines that joined while the token had a use limit."),
+            "expired": {"$ref": TIME, "description": "The value of spec.expires that has passed. The token stays expired if the clock is set back."},
+        }),
     );
     [("JoinToken", token), ("JoinTokenSpec", spec), ("JoinTokenStatus", status)]
 }

@@ -7,6 +7,8 @@
 //! The proof of possession is in `podium_peer`, and the join transaction is in `podium_api::pipeline`.
 
 use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::object::{self, at, i64_at, str_at};
@@ -31,6 +33,28 @@ pub const VOTER: &str = "Voter";
 /// Length of a token's key: 32 bytes in base64.
 const KEY_LETTERS: usize = 44;
 
+/// The fields of a JoinToken that concern its expiry.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct JoinToken {
+    pub metadata: ObjectMeta,
+    pub spec: JoinTokenSpec,
+    pub status: JoinTokenStatus,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct JoinTokenSpec {
+    pub expires: Option<Time>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct JoinTokenStatus {
+    /// The value of `spec.expires` that the leader's clock has passed. It is stale once the token is renewed.
+    pub expired: Option<Time>,
+}
+
 /// The reason a token can no longer be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InactiveReason {
@@ -40,6 +64,9 @@ pub enum InactiveReason {
     /// The token expired at this time.
     #[error("has expired at {0}")]
     Expired(String),
+    /// This expiry time is still to come, but the cluster's clock has been past it.
+    #[error("has expired, because the cluster's clock has been past {0}")]
+    ExpiredEarly(String),
     /// The use limit is reached.
     #[error("is used up")]
     Spent,
@@ -51,9 +78,14 @@ pub fn closed(token: &Value, now: Timestamp) -> Option<InactiveReason> {
     if let Some(reason) = str_at(token, &["spec", "revoked"]) {
         return Some(InactiveReason::Revoked(reason.to_owned()));
     }
-    let has_passed = |end: &&str| time::parse_time(end).is_none_or(|end| end <= now);
-    if let Some(end) = str_at(token, &["spec", "expires"]).filter(has_passed) {
-        return Some(InactiveReason::Expired(end.to_owned()));
+    if let Some(text) = str_at(token, &["spec", "expires"]) {
+        let end = time::parse_time(text);
+        if end.is_none_or(|end| end <= now) {
+            return Some(InactiveReason::Expired(text.to_owned()));
+        }
+        if end == time::time_of(at(token, &["status", "expired"])) {
+            return Some(InactiveReason::ExpiredEarly(text.to_owned()));
+        }
     }
     uses_left(token).is_some_and(|left| left == 0).then_some(InactiveReason::Spent)
 }
@@ -82,7 +114,7 @@ pub fn state(token: &Value, now: Timestamp) -> &'static str {
     match closed(token, now) {
         None => "Open",
         Some(InactiveReason::Revoked(_)) => "Revoked",
-        Some(InactiveReason::Expired(_)) => "Expired",
+        Some(InactiveReason::Expired(_) | InactiveReason::ExpiredEarly(_)) => "Expired",
         Some(InactiveReason::Spent) => "Spent",
     }
 }
@@ -93,13 +125,13 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: vec![Subresource::status()],
         has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
-        ..ResourceDefinition::new(RESOURCE, "JoinToken", JoinToken)
+        ..ResourceDefinition::new(RESOURCE, "JoinToken", JoinTokenRules)
     }
 }
 
-struct JoinToken;
+struct JoinTokenRules;
 
-impl Rules for JoinToken {
+impl Rules for JoinTokenRules {
     fn set_defaults(&self, object: &mut Value) {
         let spec = object::child_mut(object::ensure_map(object), "spec");
         spec.entry("right").or_insert_with(|| WORKER.into());
