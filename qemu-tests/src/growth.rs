@@ -12,12 +12,27 @@ pub struct Sample<Load> {
     pub value: f64,
 }
 
-/// Returns the least-squares slope per hour.
+/// A fitted rate of growth.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Slope {
+    pub per_hour: f64,
+    pub standard_error: f64,
+}
+
+impl Slope {
+    /// Whether the slope exceeds the limit by so little that noise can explain it, so that more samples are needed.
+    #[must_use]
+    pub fn may_exceed_by_chance(&self, limit: f64) -> bool {
+        (limit..limit + 3.0 * self.standard_error).contains(&self.per_hour)
+    }
+}
+
+/// Returns the least-squares slope.
 ///
 /// Each sample is compared only with those of the same load, because the loads leave different amounts in use. Returns
 /// `None` if fewer than half of the samples have another to compare with.
 #[must_use]
-pub fn fit_slope<Load: Ord>(samples: &[Sample<Load>]) -> Option<f64> {
+pub fn fit_slope<Load: Ord>(samples: &[Sample<Load>]) -> Option<Slope> {
     let mut by_load: BTreeMap<&Load, Vec<&Sample<Load>>> = BTreeMap::new();
     for sample in samples {
         by_load.entry(&sample.load).or_default().push(sample);
@@ -28,17 +43,23 @@ pub fn fit_slope<Load: Ord>(samples: &[Sample<Load>]) -> Option<f64> {
         return None;
     }
     let hours = |sample: &&Sample<Load>| sample.time.as_secs_f64() / 3600.0;
-    let mut covariance = 0.0;
-    let mut variance = 0.0;
+    // The hours and the value of each sample, less the means of its load.
+    let mut offsets = Vec::new();
     for of_load in by_load.values() {
-        let mean_hours = of_load.iter().map(hours).sum::<f64>() / of_load.len() as f64;
-        for sample in of_load {
-            let offset = hours(sample) - mean_hours;
-            covariance += offset * sample.value;
-            variance += offset * offset;
-        }
+        let count = of_load.len() as f64;
+        let mean_hours = of_load.iter().map(hours).sum::<f64>() / count;
+        let mean_value = of_load.iter().map(|sample| sample.value).sum::<f64>() / count;
+        offsets.extend(
+            of_load.iter().map(|sample| (hours(sample) - mean_hours, sample.value - mean_value)),
+        );
     }
-    Some(covariance / variance)
+    let covariance: f64 = offsets.iter().map(|(hours, value)| hours * value).sum();
+    let variance: f64 = offsets.iter().map(|(hours, _)| hours * hours).sum();
+    let per_hour = covariance / variance;
+    let residuals: f64 =
+        offsets.iter().map(|(hours, value)| (value - per_hour * hours).powi(2)).sum();
+    let degrees_of_freedom = (compared - by_load.len() - 1).max(1) as f64;
+    Some(Slope { per_hour, standard_error: (residuals / degrees_of_freedom / variance).sqrt() })
 }
 
 #[cfg(test)]
@@ -59,7 +80,7 @@ mod tests {
     #[test]
     fn slope_is_that_of_the_leak_whatever_the_loads_use() {
         for leak in [0.0, 5.0] {
-            let slope = fit_slope(&simulate(leak)).unwrap();
+            let slope = fit_slope(&simulate(leak)).unwrap().per_hour;
             assert!((slope - leak).abs() < 1e-9, "{slope}");
         }
     }
@@ -78,8 +99,10 @@ mod tests {
                 include_str!("../fixtures/stack-memory.txt").lines().map(parse).collect();
             fit_slope(&samples).unwrap()
         };
-        assert!((0.5..0.6).contains(&fit(0.0)), "{}", fit(0.0));
-        assert!((5.5..5.6).contains(&fit(5.0)), "{}", fit(5.0));
+        assert!((0.5..0.6).contains(&fit(0.0).per_hour), "{:?}", fit(0.0));
+        assert!((5.5..5.6).contains(&fit(5.0).per_hour), "{:?}", fit(5.0));
+        let needs_samples = [0.0, 0.6, 5.0].map(|leak| fit(leak).may_exceed_by_chance(1.0));
+        assert_eq!(needs_samples, [false, true, false], "{:?}", fit(0.0));
     }
 
     #[test]

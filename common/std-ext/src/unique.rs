@@ -18,8 +18,12 @@ const MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 pub fn draw_unique() -> u128 {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).expect("the kernel gives random numbers at any time after boot");
+    make_unique(u128::from_le_bytes(bytes))
+}
+
+fn make_unique(random: u128) -> u128 {
     let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_else(|earlier| earlier.duration());
-    mix_time(u128::from_le_bytes(bytes), time)
+    mix_time(random, time)
 }
 
 fn mix_time(random: u128, time: Duration) -> u128 {
@@ -31,6 +35,17 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    /// The test of a restored VM in QEMU needs the kernel to repeat a number by chance. Here it always does.
+    #[test]
+    fn repeated_random_number_gives_another_identifier_once_the_clock_has_advanced() {
+        let first = make_unique(7);
+        let drawn_by = SystemTime::now();
+        while SystemTime::now() == drawn_by {
+            std::hint::spin_loop();
+        }
+        assert_ne!(make_unique(7), first);
+    }
 
     /// Some callers keep only the low bits.
     #[test]

@@ -53,9 +53,9 @@ fn applications_survive_faults() -> anyhow::Result<()> {
     FIRST_FAULTS.into_iter().try_for_each(|fault| stack.survive(fault))?;
     let mut samples = Samples::start(&mut stack.rig, 0)?;
     for (number, fault) in REPEATED_FAULTS.into_iter().cycle().enumerate() {
-        if number >= usage::CYCLES_MIN * REPEATED_FAULTS.len()
-            && began.elapsed() >= Duration::from_secs(60 * minutes)
-        {
+        let planned = Duration::from_mins(minutes);
+        let duration = if samples.needs_more() { 2 * planned } else { planned };
+        if number >= usage::CYCLES_MIN * REPEATED_FAULTS.len() && began.elapsed() >= duration {
             break;
         }
         if matches!(fault, Disruption::RotateCa) && number >= ROTATIONS * REPEATED_FAULTS.len() {

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::growth::{Sample, fit_slope};
+use podium_qemu_tests::growth::{Sample, Slope, fit_slope};
 use podium_qemu_tests::scenario::Rig;
 
 /// The first half of the cycles fills the caches, and a slope needs two more.
@@ -76,21 +76,35 @@ impl Samples {
         Ok(())
     }
 
-    /// Checks the slopes of the second half of the samples.
+    /// Whether the only slopes above their limits may be noise.
+    pub(super) fn needs_more(&self) -> bool {
+        let exceeding = self.fit().into_iter().filter_map(|(_, slope, limit)| {
+            slope
+                .filter(|slope| slope.per_hour >= limit)
+                .map(|slope| slope.may_exceed_by_chance(limit))
+        });
+        exceeding.min().unwrap_or(false)
+    }
+
     pub(super) fn check_growth(&self) -> anyhow::Result<()> {
-        for (name, samples, limit) in [
-            ("MiB of anonymous memory", &self.memory_mebibytes, MEBIBYTES_PER_HOUR_MAX),
-            ("file descriptors", &self.descriptors, DESCRIPTORS_PER_HOUR_MAX),
-        ] {
-            let slope = fit_slope(&samples[samples.len() / 2..])
-                .context("too few samples to measure growth")?;
-            println!("node grows by {slope:.2} {name} per hour");
-            ensure!(
-                slope < limit,
-                "node grows by {slope:.2} {name} per hour; the limit is {limit}"
-            );
+        for (name, slope, limit) in self.fit() {
+            let Slope { per_hour, standard_error } =
+                slope.context("too few samples to measure growth")?;
+            let growth =
+                format!("node grows by {per_hour:.2} ± {standard_error:.2} {name} per hour");
+            println!("{growth}");
+            ensure!(per_hour < limit, "{growth}; the limit is {limit}");
         }
         Ok(())
+    }
+
+    /// Returns each resource's name, the slope of the second half of its samples, and its limit.
+    fn fit(&self) -> [(&'static str, Option<Slope>, f64); 2] {
+        [
+            ("MiB of anonymous memory", &self.memory_mebibytes, MEBIBYTES_PER_HOUR_MAX),
+            ("file descriptors", &self.descriptors, DESCRIPTORS_PER_HOUR_MAX),
+        ]
+        .map(|(name, samples, limit)| (name, fit_slope(&samples[samples.len() / 2..]), limit))
     }
 }
 
