@@ -15,11 +15,12 @@ use podium_peer::JoinToken;
 use podium_types::k8s::jiff::Timestamp;
 use podium_types::kinds::podium::join_token::{self, FOUNDING, LABEL, VOTER, WORKER};
 use podium_types::{object, time};
-use serde::{Deserialize, Serialize};
+use podium_views::{JoinToken as StoredToken, JoinTokenSpec};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::machine::read_config;
-use super::objects::{Machine, Metadata, WithJson, list_machines};
+use super::objects::{Machine, WithJson, list_machines};
 use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{duration, output, secret};
@@ -95,25 +96,6 @@ struct TokenLimits {
 enum TokenRole {
     Worker,
     Voter,
-}
-
-/// The fields of a JoinToken that commands read.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct StoredToken {
-    metadata: Metadata,
-    spec: TokenSpec,
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(default)]
-struct TokenSpec {
-    right: String,
-    expires: Option<String>,
-    uses: Option<i64>,
-    approval: bool,
-    /// The reason for the revocation.
-    revoked: Option<String>,
 }
 
 /// The limits in a JoinToken's spec. `None` is unlimited.
@@ -365,7 +347,7 @@ fn build_row<'a>(
     now: Timestamp,
 ) -> Row<'a> {
     let name = token.metadata.name.as_str();
-    let TokenSpec { right, expires, approval, revoked, .. } = token.spec.clone();
+    let JoinTokenSpec { right, expires, approval, revoked, .. } = token.spec.clone();
     Row {
         name,
         state: join_token::state(&token.json, now),

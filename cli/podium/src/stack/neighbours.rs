@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::bail;
 use podium_compose::{PublishedPort, Stack, names};
+use podium_views::FullNetworkPolicy as Policy;
 
 use super::namespace::{Namespace, POLICY, if_permitted, list_kinds};
-use super::networks::Policy;
 use super::objects::{CLAIM, Object};
 use super::project::warn;
 use crate::cluster::objects::Service;

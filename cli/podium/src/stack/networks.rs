@@ -7,21 +7,14 @@ use std::collections::BTreeSet;
 
 use anyhow::bail;
 use podium_compose::ExternalNetwork;
-use podium_types::k8s::api::networking::v1::{NetworkPolicyPeer, NetworkPolicySpec};
+use podium_types::k8s::api::networking::v1::NetworkPolicyPeer;
 use podium_types::stack_annotations::{DNS_PEERS, NETWORK_LABEL_PREFIX, NETWORK_PREFIX};
-use serde::Deserialize;
+use podium_views::FullNetworkPolicy as Policy;
 use serde_json::{Map, Value, json};
 
 use super::namespace::{Namespace, POLICY, if_permitted};
 use super::project::Warnings;
 use crate::cluster::objects::{Metadata, PartialObject, Service};
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Policy {
-    metadata: Metadata,
-    pub(super) spec: NetworkPolicySpec,
-}
 
 /// Refuses a network for which the namespace lacks the label, if the user cannot set it. `metadata` is the namespace's.
 pub(super) fn check_admission(

@@ -7,8 +7,9 @@ use anyhow::ensure;
 use podium_client::exit::ExitReason;
 use podium_compose::{PublishedPort, names};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
+use podium_types::kinds::podium::address_pool::AddressPool;
 use podium_views::PortRef;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::namespace::{Namespace, POLL_INTERVAL, collection_path, may_create};
@@ -41,18 +42,6 @@ pub(super) struct Endpoint {
     addresses: Vec<Option<String>>,
     /// Whether a load balancer has no address yet.
     pending: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct AddressPool {
-    spec: AddressPoolSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct AddressPoolSpec {
-    ports: BTreeSet<i32>,
 }
 
 impl<'a> Pool<'a> {
@@ -158,7 +147,7 @@ impl<'a> Pool<'a> {
 
 /// Returns the ports to which a pool is restricted. None means any.
 fn list_allowed_ports(pool: &Object) -> anyhow::Result<BTreeSet<i32>> {
-    Ok(decode::<AddressPool>(&pool.json)?.spec.ports)
+    Ok(decode::<AddressPool>(&pool.json)?.spec.ports.into_iter().collect())
 }
 
 /// Waits until each of the stack's LoadBalancer Services has an address, and returns all its Services.

@@ -1,9 +1,9 @@
-//! Namespaces, Leases, upgrades, backup plans, and the extensions of the API.
+//! Namespaces, Leases, upgrades, backup plans, metrics, and the extensions of the API.
 
 use podium_types::kinds::podium::cluster_upgrade::OsFailure;
 use serde::de::IgnoredAny;
 
-use crate::{Conditions, ConditionsStatus, Named, Object, Time};
+use crate::{Conditions, ConditionsStatus, Metadata, Named, Object, Resources, Time};
 
 pub type Namespace = Object<NamespaceSpec, ConditionsStatus>;
 pub type Lease = Object<LeaseSpec, IgnoredAny>;
@@ -79,6 +79,22 @@ views! {
     /// The Service of a webhook or APIService.
     struct ServiceTarget {
         service: ServiceReference,
+        /// Only in an APIService.
+        group: String,
+    }
+
+    struct NodeMetrics {
+        metadata: Metadata,
+        usage: Resources,
+    }
+
+    struct PodMetrics {
+        metadata: Metadata,
+        containers: Vec<ContainerMetrics>,
+    }
+
+    struct ContainerMetrics {
+        usage: Resources,
     }
 
     struct ServiceReference {

@@ -1,4 +1,4 @@
-//! Machines and Nodes.
+//! Machines and Nodes, their join tokens and their config patches.
 
 use podium_types::k8s::api::core::v1::Taint;
 use podium_types::kinds::core::node::WITNESS;
@@ -6,16 +6,34 @@ use podium_types::kinds::podium::allotment::DiskCapacity;
 use podium_types::kinds::podium::machine::PendingMachine;
 use podium_types::version_gate::Version;
 use podium_types::{OsRefusal, StoreKey, VoterEligibility};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::{Conditions, Named, Object};
 
 pub type Machine = Object<MachineSpec, MachineStatus>;
 pub type Node = Object<NodeSpec, NodeStatus>;
+pub type JoinToken = Object<JoinTokenSpec, IgnoredAny>;
+pub type MachineConfigPatch = Object<PatchSpec, IgnoredAny>;
 
 serde_fields!(DiskCapacity, OsRefusal, PendingMachine, StoreKey, Taint);
 
 views! {
+    struct JoinTokenSpec {
+        right: String,
+        expires: Option<String>,
+        uses: Option<i64>,
+        approval: bool,
+        /// The reason for the revocation.
+        revoked: Option<String>,
+    }
+
+    struct PatchSpec {
+        machines: Vec<String>,
+        selector: Option<String>,
+        patch: Option<String>,
+    }
+
     struct MachineSpec {
         /// Set once the machine has joined.
         identity_key: Option<String>,

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use podium_types::LabelSelector;
+use podium_types::k8s::api::networking;
 use podium_types::kinds::podium::address_pool::AddressPool;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -14,6 +15,8 @@ use crate::{Conditions, Decode, FieldError, Named, Object};
 
 pub type Service = Object<ServiceSpec, ServiceStatus>;
 pub type NetworkPolicy = Object<NetworkPolicySpec, IgnoredAny>;
+/// A NetworkPolicy with all fields of its spec.
+pub type FullNetworkPolicy = Object<networking::v1::NetworkPolicySpec, IgnoredAny>;
 /// An address that some nodes announce. Its name is the address.
 pub type Announcement = Object<AnnouncementSpec, IgnoredAny>;
 
@@ -30,7 +33,7 @@ pub enum PortRef {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Selector(pub LabelSelector);
 
-serde_fields!(AddressPool);
+serde_fields!(AddressPool, networking::v1::NetworkPolicySpec);
 
 views! {
     struct ServiceSpec {

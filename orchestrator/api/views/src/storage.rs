@@ -1,5 +1,7 @@
 //! PersistentVolumeClaims, and the objects behind them.
 
+use std::collections::BTreeMap;
+
 use podium_types::ObjectKey;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use podium_types::kind::resources;
@@ -55,6 +57,9 @@ views! {
     struct StorageClass {
         provisioner: String,
         volume_binding_mode: String,
+        parameters: BTreeMap<String, String>,
+        mount_options: Vec<String>,
+        reclaim_policy: String,
     }
 
     struct StorageSpec {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use podium_types::GroupResource;
+use podium_views::ApiService;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::connect::Api;
@@ -17,20 +17,6 @@ pub(crate) struct Collection {
     api_version: String,
     pub(super) kind: String,
     pub(crate) is_namespaced: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ApiService {
-    spec: ApiServiceSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ApiServiceSpec {
-    group: String,
-    /// Set for an extension server.
-    service: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -95,7 +81,7 @@ impl Collection {
 /// Returns the API groups of extension servers.
 pub(crate) fn list_aggregated_groups(api: &Api) -> anyhow::Result<BTreeSet<String>> {
     let services: Vec<ApiService> = api.items_as("/apis/apiregistration.k8s.io/v1/apiservices")?;
-    let aggregated = services.into_iter().filter(|service| service.spec.service.is_some());
+    let aggregated = services.into_iter().filter(|service| service.spec.service.name.is_some());
     Ok(aggregated.map(|service| service.spec.group).collect())
 }
 

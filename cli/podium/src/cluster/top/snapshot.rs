@@ -9,10 +9,11 @@ use clap::ValueEnum;
 use podium_client::exit::ExitReason;
 use podium_types::kinds::metrics::summary::read_disk;
 use podium_types::quantity;
+use podium_views::{NodeMetrics, PodMetrics};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
-use crate::cluster::objects::{Metadata, NODES, Node, Pod, PodState, Resources, Trouble, WithJson};
+use crate::cluster::objects::{NODES, Node, Pod, PodState, Resources, Trouble, WithJson};
 use crate::connect::Api;
 use crate::connect::api::{decode_all, escaped};
 
@@ -76,26 +77,6 @@ pub(super) struct Lists {
     pub(super) node_metrics: Vec<WithJson<NodeMetrics>>,
     pub(super) pods: Vec<Pod>,
     pub(super) pod_metrics: Vec<PodMetrics>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct NodeMetrics {
-    metadata: Metadata,
-    usage: Resources,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct PodMetrics {
-    metadata: Metadata,
-    containers: Vec<ContainerMetrics>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ContainerMetrics {
-    usage: Resources,
 }
 
 impl ClusterSnapshot {

@@ -10,7 +10,8 @@ use podium_types::kinds::podium::machine_config_patch::{
     FORCE, PatchProgress, REVERT_SECONDS, selects,
 };
 use podium_types::object;
-use serde::{Deserialize, Serialize};
+use podium_views::MachineConfigPatch;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{Selection, TrialArgs};
@@ -21,15 +22,9 @@ use crate::secret;
 pub(super) const PATCHES: &str = "/apis/podium.dev/v1/machineconfigpatches";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct MachineConfigPatch {
-    metadata: Metadata,
-    spec: PatchSpec,
-}
-
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+/// The spec of a new MachineConfigPatch.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
 struct PatchSpec {
     machines: Vec<String>,
     selector: Option<String>,
@@ -84,7 +79,7 @@ fn create(
     has_changes: bool,
 ) -> anyhow::Result<Option<Metadata>> {
     let annotations = json!({FORCE: trial.force.to_string(), REVERT_SECONDS: trial.revert_after.as_secs().to_string()});
-    let is_same = |stored: &PatchSpec| {
+    let is_same = |stored: &podium_views::PatchSpec| {
         stored.patch == spec.patch
             && stored.selector == spec.selector
             && stored.machines == spec.machines

@@ -15,13 +15,12 @@ use podium_types::kinds::podium::replicated_volume::{REPLICATED_DRIVER, Replicat
 use podium_types::reservation::{self, Reservations};
 use podium_types::version_gate::Version;
 use podium_types::{ObjectKey, object, trash};
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::Options;
 use super::record::{ALLOTMENTS, Class, Move};
 use crate::cluster::backup::delivery;
-use crate::cluster::objects::{Node, list_machines, list_nodes};
+use crate::cluster::objects::{Node, StorageClass, list_machines, list_nodes};
 use crate::cluster::volumes::VOLUMES;
 use crate::cluster::volumes::target::format_claim_path;
 use crate::connect::Api;
@@ -42,15 +41,6 @@ pub(super) struct Plan {
     /// The moves that an earlier run has completed, apart from removing their records.
     pub(super) finished: Vec<Move>,
     pub(super) warnings: Vec<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct StorageClass {
-    provisioner: String,
-    parameters: BTreeMap<String, String>,
-    mount_options: Vec<String>,
-    reclaim_policy: String,
 }
 
 /// Where a volume is now.
@@ -281,7 +271,7 @@ impl Planner<'_> {
             ensure!(is_present, "--to-class: there is no StorageClass {name:?}");
             return Ok((class, String::new()));
         };
-        let StorageClass { provisioner, mut parameters, mount_options, reclaim_policy } =
+        let StorageClass { provisioner, mut parameters, mount_options, reclaim_policy, .. } =
             decode(&stored)?;
         match provisioner.as_str() {
             LOCAL_DRIVER => {}
