@@ -1,4 +1,4 @@
-//! Tests of the guides for a lost laptop and for new static addresses, with their commands as printed.
+//! Tests of the guides for a lost laptop, for new voters and for new static addresses, with their commands as printed.
 
 use std::fs;
 use std::net::SocketAddrV4;
@@ -27,6 +27,7 @@ impl Computer {
         }
         let podium = std::env::var_os("PODIUM").context("PODIUM is not set")?;
         std::os::unix::fs::symlink(podium, home.path().join("podium"))?;
+        std::os::unix::fs::symlink(rig.kubectl.program(), home.path().join("kubectl"))?;
         Ok(Self(home))
     }
 
@@ -70,17 +71,36 @@ mod native {
             let addresses = [("10.0.2.11", rig.cluster.api_address(0).to_string())];
             lost.follow(GUIDE, "podium kubeconfig", &addresses)?;
             lost.run("podium backup key backup.key")?;
-            for step in ["podium kubeconfig", "rotate admin", "backup key", "token list"] {
-                new.follow(GUIDE, step, &addresses)?;
-            }
+            let token = lost.run(
+                "kubectl create serviceaccount finder >&2
+                 kubectl create clusterrolebinding finder --clusterrole cluster-admin --serviceaccount default:finder >&2
+                 kubectl create token finder",
+            )?;
+            let use_token = format!(
+                "kubectl --kubeconfig /dev/null --insecure-skip-tls-verify --server https://{} --token {} get secrets",
+                rig.cluster.api_address(0),
+                token.trim()
+            );
+            lost.run(&use_token)?;
+
+            new.follow(GUIDE, "podium kubeconfig", &addresses)?;
+            new.follow(GUIDE, "rotate admin", &addresses)?;
             refused(lost.run("podium status"), "refuses your key")?;
+            refused(lost.run("kubectl get nodes"), "tls: unknown certificate authority")?;
+            let additions = new.follow(GUIDE, "token list", &addresses)?;
+            ensure!(additions.contains("default/finder"), "{additions}");
+            new.follow(GUIDE, "backup key", &addresses)?;
+            refused(lost.run(&use_token), "You must be logged in")?;
+            // This cluster has no backup plan.
+            let save = [("backup now", "backup save last --key new-backup.key".to_owned())];
+            new.follow(GUIDE, "backup kit", &save)?;
+            new.run("podium backup check last --key new-kit/backup.key")?;
             // The second machine has a config from the lost laptop.
             rig.cluster.machine(1).power_on()?;
             rig.wait_for_line(1, &["another token"])?;
             rig.cluster.machine(1).cut_power()?;
-            let config =
-                new.run("podium token create --config .podium/clusters/shed/machine.yaml")?;
-            fs::write(&rig.cluster.machine(1).options().config, config)?;
+            new.follow("docs/operate/quorum-recovery.md", "podium token create", &[])?;
+            fs::copy(new.0.path().join("n4.yaml"), &rig.cluster.machine(1).options().config)?;
             rig.cluster.machine(1).blank_disk()?;
             rig.cluster.machine(1).power_on()?;
             rig.wait_for_line(1, &["node n2 is ready"]).map(drop)
