@@ -13,7 +13,7 @@ use super::{Rig, podium, project};
 pub struct Quote(pub &'static str);
 
 /// The words of a command that was printed.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advice {
     words: Vec<String>,
 }

@@ -46,8 +46,8 @@ pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<St
         ca_discovery::statement(&nonce, &sha256(server_certificate)?, &sha256(&certificate)?);
     if hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, token), &statement, &proof).is_err() {
         bail!(
-            "{address} does not hold this cluster's token: it belongs to another cluster, or the connection is being \
-             intercepted"
+            "{address} does not hold this cluster's token: the token has been rotated, the machine belongs to another \
+             cluster, or the connection is being intercepted"
         );
     }
     Ok(pem.to_owned())

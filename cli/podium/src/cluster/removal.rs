@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use podium_remedy::remedy;
 use podium_types::kinds::podium::join_token::{FOUNDING, LABEL};
@@ -68,7 +68,7 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
     let may_reopen = token::may_reopen(&api, token, name)?;
     let mut losses = vec![format!("the old {name} can never rejoin")];
     if may_reopen {
-        losses.push(format!("the join token {token} on its disk admits one machine within a day"));
+        losses.push(format!("the join token {token}, which is on its old disk, is valid for one more machine for a day"));
     }
     losses.extend(list_losses(&api, name));
     confirmation.warn(&losses)?;
@@ -94,15 +94,19 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
         let result = json!({"machine": name, "token": new_name, "joinToken": secret});
         return output::print_result(&result, format_join_settings(&secret));
     }
-    token::renew_once(&api, token).map_err(|error| {
-        error.context(format!("{name} is removed, but it needs a token from `podium token create`"))
-    })?;
+    let advise_token =
+        || format!("{name} is removed, but it needs a token from `podium token create`");
+    token::renew_once(&api, token).with_context(advise_token)?;
     // Only a voter that has the same `voterToken` can admit the original config as a voter, and none may be left.
     if token == FOUNDING && may_vote {
+        let replacement = token::create_replacement(&api, token, may_vote);
+        let (new_name, secret) = replacement.with_context(advise_token)?;
         progress::note(format!(
-            "{name} is removed. Set this in its original config, and install it on a blank disk, at an address that `cluster.firewall.joinFrom` covers:"
+            "{name} is removed. If it is already running on a blank disk, it may join by itself; the new join token {new_name} is then not needed."
         ));
-        let (_, secret) = token::create_replacement(&api, token, may_vote)?;
+        progress::note(
+            "Otherwise, set this in its original config, and install it on a blank disk, at an address that `cluster.firewall.joinFrom` covers:",
+        );
         let result = json!({"machine": name, "token": token, "joinToken": secret});
         return output::print_result(&result, format_join_settings(&secret));
     }

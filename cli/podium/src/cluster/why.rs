@@ -141,7 +141,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             )));
         }
         return Err(ExitReason::NotFound.because(format!(
-            "there is no {about} to diagnose in namespace {namespace}; run `podium why` without arguments to list all problems"
+            "there is no {about} to diagnose in namespace {namespace}; run `podium why` without arguments to list all problems. \
+             If it was deleted, `podium trash list` shows whether it can be brought back"
         )));
     };
     report::attach_log(&api, &mut trouble, LOG_LINES_OF_ONE);

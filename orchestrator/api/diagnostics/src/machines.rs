@@ -187,8 +187,8 @@ fn describe_refusal(cache: &ObjectCache<'_>, event: &Event) -> Trouble {
             name
         )
     } else {
-        "Correct its name, or install it with a new token: `podium token create --config worker.yaml` prints its config, and \
-         `--max-role voter` lets it vote".into()
+        "If it is still refused in a minute, correct its name, or install it with a new token: \
+         `podium token create --config worker.yaml` prints its config, and `--max-role voter` lets it vote".into()
     };
     let finding = Finding::new(Reason::JoinRefused, quote(&event.message), next)
         .since(event.first_timestamp.get());

@@ -94,7 +94,8 @@ impl KeyFile {
 pub(super) fn read_key(file: &Path) -> anyhow::Result<Key> {
     anyhow::ensure!(
         file.try_exists()?,
-        "the backup key {} does not exist: pass --key, or create a first key with `podium backup key FILE`",
+        "the backup key {} does not exist: pass --key with the cluster's key file, which is also in its recovery \
+         kit, or create a first key with `podium backup key FILE` if the cluster has none",
         file.display()
     );
     let context = || format!("read the backup key {}", file.display());

@@ -55,8 +55,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         refuse_forgotten_volumes(&api, name)?;
     }
     let api = connect_elsewhere(&api, &machine)?;
+    let power = if options.powered_off { "must be off" } else { "powers off" };
     progress::note(format!(
-        "podium: warning: {name} powers off, its hostPath data is left behind, its join tokens are revoked, and it can \
+        "podium: warning: {name} {power}, its hostPath data is left behind, its join tokens are revoked, and it can \
          rejoin only with an erased disk"
     ));
     options.confirmation.require(&format!("Remove {name}?"))?;
@@ -72,7 +73,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     operation.finish(&status, name)?;
     let summary = format!(
-        "{name} is removed. Its disk is unchanged: to reuse the machine, start it and type `erase` on its console."
+        "{name} is removed. Its disk is unchanged: to reuse the machine, give it a blank disk, or start it and type `erase` on its console."
     );
     output::print_result(&json!({"machine": name, "action": "remove"}), summary)
 }

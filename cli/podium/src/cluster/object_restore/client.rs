@@ -19,6 +19,11 @@ pub(crate) trait DataSource {
         Ok(())
     }
 
+    /// Whether the volumes that it replaces are on a lost machine.
+    fn replaces_lost_volumes(&self) -> bool {
+        false
+    }
+
     /// See [`Destination::copy_data`].
     fn copy(
         &self,
@@ -86,7 +91,14 @@ impl Destination for Client<'_> {
             Progress::Created { done, total } => {
                 progress::set_detail("objects", &format!("{done} of {total} objects"));
             }
-            Progress::Replacing { entry } => progress::note(format_undo(entry)),
+            Progress::Replacing { entry } => {
+                progress::note(format_undo(entry));
+                if self.data.replaces_lost_volumes() {
+                    progress::note(
+                        "That works only if the lost machine returns with its disk before you remove it.",
+                    );
+                }
+            }
             Progress::SideEffect(change) => progress::note(change),
         }
     }

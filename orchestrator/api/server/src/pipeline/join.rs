@@ -68,7 +68,11 @@ pub enum JoinError {
     #[error("this machine was removed from the cluster and cannot rejoin until its disk is wiped")]
     Removed,
     /// Another machine has the same name.
-    #[error("the name {0} belongs to another machine of this cluster; rename one of them")]
+    #[error("{}", remedy!(
+        "the name {name} belongs to another machine of this cluster; rename one of them, or if it is a reinstalled {name}, \
+         run `podium machine replace {name} --reinstall`",
+        name = .0
+    ))]
     Taken(String),
     /// The join token does not exist.
     #[error("this cluster has no such token; create one with `podium token create`")]

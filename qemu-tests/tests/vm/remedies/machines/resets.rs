@@ -60,8 +60,12 @@ fn replace_reinstalled_worker(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_ready(&[0])?;
     rig.cluster.machine(1).power_on()?;
     let advice = rig.wait_for_remedy(Quote(
-        "if it is a reinstalled {name}, run `podium machine replace {name} --reinstall`",
+        "or token; if it is a reinstalled {name}, run `podium machine replace {name} --reinstall`",
     ))?;
+    let on_console = Quote(
+        "of them, or if it is a reinstalled {name}, run `podium machine replace {name} --reinstall`",
+    );
+    assert_eq!(crate::two_machines::wait_for_console_advice(rig, 1, on_console)?, advice);
     let output = rig.follow(&advice.with(&["--yes"]))?;
     assert!(output.contains("with its original config"), "{output}");
     wait_for_rejoin(rig, &old_identity)

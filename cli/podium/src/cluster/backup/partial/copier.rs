@@ -60,6 +60,10 @@ pub(super) struct VolumeCopier<'a> {
 }
 
 impl DataSource for VolumeCopier<'_> {
+    fn replaces_lost_volumes(&self) -> bool {
+        !self.arguments.lost_machine.is_empty()
+    }
+
     /// Rejects stale volumes, and records in `destinations` the machine that receives each volume to be copied.
     fn check(&self, items: &[Item]) -> anyhow::Result<()> {
         let copied = items
