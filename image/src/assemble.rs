@@ -126,7 +126,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let mut templates = file_systems::templates()?;
     let state_template = &templates.remove(file_systems::STATE).context("no STATE template")?;
     files.extend(templates.into_iter().map(|(name, bytes)| (format!("lib/podium/{name}"), bytes)));
-    let esp_bytes = variant.esp_bytes(options.compression);
+    let esp_bytes = variant.esp_bytes();
     files.extend(disk::esp_templates(
         variant.architecture,
         boot_manager,

@@ -9,7 +9,6 @@ use podium_init::hardware::matches;
 use podium_init::os_image::parameter_name;
 
 use crate::graphics::GpuVendor;
-use crate::initramfs::CompressionLevel;
 use crate::lock::Role;
 use crate::microcode::CpuVendor;
 use crate::secure_boot::Signer;
@@ -105,19 +104,10 @@ impl Default for Variant {
 }
 
 impl Variant {
-    /// Returns the size of the EFI system partition: two images plus a third being written. Bare metal and additions to
-    /// the image get twice the space, and so does arm64, whose kernel is not compressed.
-    pub(crate) fn esp_bytes(&self, compression: CompressionLevel) -> u64 {
-        let is_small = self.hardware == Hardware::Cloud
-            && matches!(compression, CompressionLevel::Best)
-            && self.extensions.is_empty()
-            && self.microcode.is_empty();
-        let has_large_firmware = !self.graphics.is_empty();
-        let mebibytes = match (is_small, has_large_firmware) {
-            (_, true) => 512,
-            (true, false) => 128,
-            (false, false) => 256,
-        };
+    /// Returns the size of the EFI system partition: two images plus a third being written. GPU firmware gets twice the
+    /// space, and so does arm64, whose kernel is not compressed.
+    pub(crate) fn esp_bytes(&self) -> u64 {
+        let mebibytes = if self.graphics.is_empty() { 256 } else { 512 };
         (if self.architecture == Architecture::Arm64 { 2 * mebibytes } else { mebibytes }) << 20
     }
 

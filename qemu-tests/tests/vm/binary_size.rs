@@ -10,6 +10,16 @@ use podium_qemu_tests::scenario::image;
 const RELEASE_MIB: [(&str, f64); 3] = [("init", 5.1), ("node", 47.5), ("shim", 6.8)];
 const DIST_MIB: [(&str, f64); 3] = [("init", 5.3), ("node", 53.0), ("shim", 6.7)];
 
+/// Cloud images up to 0.4.0 made an EFI system partition of 128 MiB, which must hold the running image and the next.
+const IMAGE_BYTES_MAX: u64 = 62 << 20;
+
+#[test]
+fn two_images_fit_the_boot_partition_of_earlier_releases() -> anyhow::Result<()> {
+    let bytes = std::fs::metadata(OsImage::open(&image()?)?.uki())?.len();
+    ensure!(bytes <= IMAGE_BYTES_MAX, "the image has {bytes} bytes");
+    Ok(())
+}
+
 #[test]
 fn binaries_stay_within_their_size_budgets() -> anyhow::Result<()> {
     let root = podium_image::derive::root(&std::fs::read(OsImage::open(&image()?)?.uki())?)?;

@@ -35,8 +35,8 @@ fn state_has_grown_to_the_end_of_the_disk(rig: &mut Rig) -> anyhow::Result<()> {
         .context("a size")?
         .parse()
         .with_context(|| line.clone())?;
-    // The disk has 8 GiB, of which the EFI system partition takes 128 MiB.
-    ensure!((8060..8064).contains(&mebibytes), "{line}");
+    // The disk has 8 GiB, of which the EFI system partition takes 256 MiB.
+    ensure!((7932..7936).contains(&mebibytes), "{line}");
     Ok(())
 }
 
