@@ -111,9 +111,12 @@ up: run-deps image
 down:
 	$(PODIUM) down --name $(NAME)
 
+# With IMAGE_STAMPS, a directory, each architecture's image is built only once.
+IMAGE_STAMP = $(addsuffix /$(ARCH),$(IMAGE_STAMPS))
 # If a locked package is no longer available, this reports it and uses the newest version of the same series.
 image: $(addprefix programs-,$(filter $(ALL_ARCHES),$(ARCH))) programs
-	$(call build_image,$(ARCH)) $(IMAGE_FLAGS) --allow-newer --out $(call image_of,$(ARCH))
+	$(if $(wildcard $(IMAGE_STAMP)),@:,$(call build_image,$(ARCH)) $(IMAGE_FLAGS) --allow-newer --out $(call image_of,$(ARCH)))
+	$(if $(IMAGE_STAMP),@touch $(IMAGE_STAMP))
 
 # The binaries that `make release` ships and the benchmarks measure.
 production-image: HARDWARE = metal

@@ -171,7 +171,10 @@ test-full: KNOWN_PARTS = $(FULL_PARTS)
 test-release: KNOWN_PARTS = $(RELEASE_PARTS)
 test-full test-release: test-deps xtask
 	@rm -f $(STAGES)
-	@code=0; for part in $(SELECTED_PARTS); do $(call stage,part-$$part) BUILD_PROFILE=$(BUILD_PROFILE) || code=1; done; cat $(STAGES); exit $$code
+	@# The parts share one image, whose compression takes over a minute.
+	@code=0; stamps=$$(mktemp -d); \
+	for part in $(SELECTED_PARTS); do $(call stage,part-$$part) BUILD_PROFILE=$(BUILD_PROFILE) IMAGE_STAMPS=$$stamps || code=1; done; \
+	rm -r $$stamps; cat $(STAGES); exit $$code
 
 # `make test` without its end-to-end tests, which other parts run with the shipped binaries.
 part-unit: lint unit sim-sample
