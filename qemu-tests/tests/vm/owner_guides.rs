@@ -92,9 +92,9 @@ mod native {
             new.follow(GUIDE, "backup key", &addresses)?;
             refused(lost.run(&use_token), "You must be logged in")?;
             // This cluster has no backup plan.
-            let save = [("backup now", "backup save last --key new-backup.key".to_owned())];
+            let save = [("backup now", "backup save new.backup --key new-backup.key".to_owned())];
             new.follow(GUIDE, "backup kit", &save)?;
-            new.run("podium backup check last --key new-kit/backup.key")?;
+            new.run("podium backup check new.backup --key new-kit/backup.key")?;
             // The second machine has a config from the lost laptop.
             rig.cluster.machine(1).power_on()?;
             rig.wait_for_line(1, &["another token"])?;

@@ -1,7 +1,7 @@
 //! `podium why` checks for the cluster as a whole: the Raft quorum of the control-plane machines (voters), free space
 //! in the store (Podium's etcd), and OS upgrades.
 
-use podium_remedy::remedy;
+use podium_remedy::{Remedy, remedy};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::cluster_upgrade::CLUSTER;
 use podium_types::object;
@@ -9,7 +9,7 @@ use podium_types::problem::{PeerConflict, UpgradeWait};
 use serde_json::Value;
 
 use crate::namespace::ObjectCache;
-use crate::objects::ClusterUpgrade;
+use crate::objects::{ClusterUpgrade, Machine};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 use crate::{Reason, capacity, certificate, node, voter_requests};
 
@@ -37,6 +37,15 @@ pub(crate) fn check_quorum(cache: &ObjectCache<'_>) -> Option<Trouble> {
         "Bring the missing voters back online; if they are permanently lost, continue without them, which can lose the \
          latest writes: `podium cluster recover`"
     };
+    let next = match find_upgrading_voter(cache) {
+        Some(name) => remedy!(
+            "Wait for {name}, which has rebooted into a new image. If that image fails three times, {name} boots the \
+             previous one by itself, which can take ten minutes or more. Only if its console shows no further attempt: {next}",
+            name = shell_safe(name),
+            next = Remedy::from(next)
+        ),
+        None => next.into(),
+    };
     let finding = Finding::new(Reason::NoQuorum, quote(missing_voters), next)
         .with_severity(Severity::Critical)
         .since(Some(since));
@@ -44,6 +53,15 @@ pub(crate) fn check_quorum(cache: &ObjectCache<'_>) -> Option<Trouble> {
         other diagnoses show the \
      last known state";
     Some(finding.into_trouble(&ObjectRef::new("Cluster", "", VOTERS), summary))
+}
+
+/// Returns a voter whose last report was its reboot for an upgrade.
+fn find_upgrading_voter<'a>(cache: &ObjectCache<'a>) -> Option<&'a str> {
+    let is_booting = |name: &&str| {
+        let machine = cache.get(resources::MACHINES, "", name).map(Machine::from);
+        machine.is_some_and(|machine| machine.status.os.phase == "Booting")
+    };
+    node::list_voters(cache).into_iter().map(|voter| voter.name).find(is_booting)
 }
 
 /// The finding for a store that has reached its size limit.

@@ -29,7 +29,7 @@ const BUDGETS_MAX: usize = 64;
 /// The annotation of a node that an upgrade has cordoned.
 pub(crate) const CORDONED_BY: &str = "podium.dev/cordoned-by";
 /// The reason in the Ready condition of a node that a quorum recovery has left out.
-const DECLARED_LOST: &str = "DeclaredLost";
+pub(crate) const DECLARED_LOST: &str = "DeclaredLost";
 
 /// Builds a remedy for the named node.
 type Advise = fn(&str) -> Remedy;

@@ -44,7 +44,8 @@ pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     troubles
 }
 
-/// Lists the machines that matter here. With three voters, those are the voters.
+/// Lists the machines that matter here. With three voters, those are the voters. A machine that a quorum recovery has
+/// declared lost will not copy the store.
 fn list_hosts(cache: &ObjectCache<'_>) -> Vec<Host> {
     let voters: Vec<&str> = node::list_voters(cache).iter().map(|voter| voter.name).collect();
     let machines = cache.summaries(&resources::MACHINES, None);
@@ -52,6 +53,9 @@ fn list_hosts(cache: &ObjectCache<'_>) -> Vec<Host> {
         .filter(|machine| voters.len() < MIN_FAULT_TOLERANT || voters.contains(&machine.name()));
     let describe = |machine: Machine| {
         let node = Node::from(cache.get(resources::NODES, "", machine.name())?);
+        if node.status.conditions.ready().reason == node::DECLARED_LOST {
+            return None;
+        }
         let memory = quantity::from_value(&node.status.capacity.memory);
         let memory_bytes = memory.and_then(|memory| u64::try_from(memory.value()).ok());
         Some(Host {

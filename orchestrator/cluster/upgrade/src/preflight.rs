@@ -80,7 +80,7 @@ pub(crate) fn check_request(
     let version = parse_error
         .map(|error| refusal("version", error.to_string(), "specify the image's own version"));
     let fallback = machine.fallback.clone().map_err(|finding| {
-        let advice = "wait until the running version is blessed; if it is damaged, install another version in the other slot";
+        let advice = "wait until the running version is blessed, after 30 s of health, and repeat the command; if it is damaged, install another version in the other slot";
         refusal("fallback", finding, advice)
     });
     let quorum = check_quorum_without(&machine.name, &machine.voters).map_err(|finding| {

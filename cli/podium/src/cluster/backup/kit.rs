@@ -140,6 +140,7 @@ fn format_instructions(cluster: &str, has_bucket: bool) -> String {
     let source = if has_bucket { "." } else { "BACKUP_FILE" };
     format!(
         "Recovery kit of the cluster {cluster}. It gives full access to the cluster and its backups.\n\n\
+         If the cluster still runs and you only need access, follow \"After losing a laptop\" in the manual. To restore it:\n\n\
          1. In {MACHINE_CONFIG}, set cluster.expect to the number of blank machines, or to 3 if there are more.\n\
          2. Install the machines with that config, and with the backup's version of Podium or a later one.\n\
          3. When all have joined, run these commands in this directory, with the address of one machine:\n\n   \

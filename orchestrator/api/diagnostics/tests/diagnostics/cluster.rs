@@ -178,6 +178,37 @@ fn witness_that_is_idle_or_too_small_is_reported() {
 }
 
 #[test]
+fn quorum_lost_in_an_upgrade_advises_waiting_before_a_recovery() {
+    for (phase, first_word) in [("Booting", "Wait for n2"), ("Running", "Bring")] {
+        let mut world = Fixture::with(ready());
+        let status = json!({"voter": true, "os": {"phase": phase}});
+        world.put(resources::MACHINES, "n2", json!({"status": status}));
+        let leaderless = Some((world.look().now, "n2 missing"));
+        let look = DiagnosisContext { leaderless, ..world.look() };
+        let trouble = look.at("kube-system", "node.n2").expect("a diagnosis");
+        says(&trouble, Reason::NoQuorum, "n2 missing", first_word);
+        says(&trouble, Reason::NoQuorum, "n2 missing", "podium cluster recover");
+    }
+}
+
+#[test]
+fn machine_that_was_declared_lost_is_not_expected_to_copy_the_store() {
+    for (ready, is_reported) in [(("True", ""), true), (("Unknown", "DeclaredLost"), false)] {
+        let mut world = Fixture::default();
+        for (name, (status, reason)) in [("n1", ("True", "")), ("n2", ready)] {
+            let machine = json!({"spec": {"voting": "Allowed"}, "status": {"voter": name == "n1"}});
+            world.put(resources::MACHINES, name, machine);
+            let conditions = json!([{"type": "Ready", "status": status, "reason": reason}]);
+            let status = json!({"capacity": {"memory": "16Gi"}, "conditions": conditions});
+            world.put(resources::NODES, name, json!({"status": status}));
+        }
+        let troubles = world.look().survey("kube-system").troubles;
+        let has_finding = troubles.iter().any(|trouble| trouble.reason == Reason::NoStoreCopy);
+        assert_eq!(has_finding, is_reported, "{troubles:?}");
+    }
+}
+
+#[test]
 fn leaderless_cluster_reports_nothing_as_healthy() {
     let world = Fixture::with(ready());
     let look =
