@@ -7,8 +7,8 @@
 //! Each image has a line with its digest, and a line `DIGEST KEY` for each key. 0.4.0 ignores the latter.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,12 +17,14 @@ use podium_types::OsSlot;
 
 /// The name of the record, in the directory of the boot attempt record.
 pub(crate) const FILE_NAME: &str = "previous";
+/// Stands for the keys of an image whose record was damaged. It equals no key, so it always counts as removed.
+const UNKNOWN_KEY: &str = "unknown";
 
 /// The inactive slot's image, which has run here and passed boot assessment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PreviousImage {
     pub(crate) digest: String,
-    /// Whether a key has been removed since it ran. That key may have signed it.
+    /// Whether a key has been removed since it ran, or that is unknown. That key may have signed it.
     pub(crate) needs_signature: bool,
 }
 
@@ -36,11 +38,25 @@ pub(crate) fn confirm(
     other: Option<&OsSlot>,
     keys: &[[u8; 32]],
 ) -> Option<PreviousImage> {
-    // Without a readable record, an image that is not blessed only needs a signature again.
-    let recorded = fs::read_to_string(path).unwrap_or_default();
-    let mut record = parse(&recorded);
-    let trusted: BTreeSet<String> = keys.iter().map(|key| STANDARD.encode(key)).collect();
     let other = other.filter(|slot| !slot.digest.is_empty());
+    let blessed_other = other.filter(|slot| slot.blessed);
+    let recorded = match fs::read(path) {
+        Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            // The file is not replaced, because the next attempt may read it.
+            tracing::warn!(%error, "cannot read the images that have passed boot assessment");
+            let digest = blessed_other?.digest.clone();
+            return Some(PreviousImage { digest, needs_signature: true });
+        }
+    };
+    let mut record = recorded.as_deref().map(parse).unwrap_or_default();
+    // Releases before 0.4.0 left no record. One that exists but lacks a blessed image is damaged.
+    if let Some(other) = blessed_other.filter(|_| recorded.is_some()) {
+        let unknown = || BTreeSet::from([UNKNOWN_KEY.to_owned()]);
+        record.entry(other.digest.clone()).or_insert_with(unknown);
+    }
+    let trusted: BTreeSet<String> = keys.iter().map(|key| STANDARD.encode(key)).collect();
     // A slot that cannot be read now may still have its image.
     if let Some(other) = other {
         record.retain(|digest, _| *digest == running.digest || *digest == other.digest);
@@ -55,7 +71,7 @@ pub(crate) fn confirm(
         }
     }
     let updated = print(&record);
-    if !running.digest.is_empty() && updated != recorded {
+    if !running.digest.is_empty() && updated != recorded.unwrap_or_default() {
         let directory = fs::create_dir_all(path.parent().unwrap_or(path));
         if let Err(error) = directory.and_then(|()| atomic_file::replace(path, updated.as_bytes()))
         {
@@ -112,6 +128,30 @@ mod tests {
 
         confirm(&path, &slot("new", true), None, &[third]);
         assert!(!needs_signature("next", "new", &[third]), "a failed upgrade can return");
+    }
+
+    #[test]
+    fn previous_image_needs_a_signature_if_the_record_is_lost() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join(FILE_NAME);
+        let needs_signature = |running, other| {
+            let previous =
+                confirm(&path, &slot(running, true), Some(&slot(other, true)), &[[1; 32]]);
+            previous.expect("it is blessed").needs_signature
+        };
+        assert!(!needs_signature("new", "old"), "releases before 0.4.0 left no record");
+
+        for damaged in [&b""[..], b"\0\0\0\0", b"\xffld\nnew"] {
+            fs::write(&path, damaged).expect("a damaged record");
+            assert!(needs_signature("new", "old"), "{damaged:?}");
+            assert!(needs_signature("new", "old"), "the loss stays known");
+        }
+        assert!(!needs_signature("next", "new"), "the running image was recorded again");
+
+        fs::remove_file(&path).expect("the record");
+        std::os::unix::fs::symlink(FILE_NAME, &path).expect("a link that cannot be read");
+        assert!(needs_signature("next", "new"));
+        assert!(path.is_symlink(), "a record that cannot be read is not replaced");
     }
 
     #[test]
