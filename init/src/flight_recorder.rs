@@ -180,24 +180,28 @@ pub fn failure(root: &Path, image: OsImageId) -> Option<String> {
     let version = image.version.to_string();
     let build = image.build.map(|build| build.to_string()).unwrap_or_default();
     let upgrade_reason = Some(format!("upgrade to {version}"));
-    boots(root).into_iter().find_map(|boot| {
+    // A reset from outside says nothing about the image, so it is the cause only if no earlier attempt has one.
+    let mut reset = None;
+    for boot in boots(root) {
         let evidence = boot.evidence();
         // A boot that recorded no build ID matches any build of its version.
         if boot.about.version == version
             && [build.as_str(), ""].contains(&boot.text("build").as_str())
         {
-            return Some(cause(&evidence));
+            if evidence != ShutdownEvidence::default() {
+                return Some(cause(&evidence));
+            }
+            reset = Some(cause(&evidence));
+        } else if evidence.end == upgrade_reason {
+            // This boot ended in the upgrade, so a panic or watchdog reset recorded with it belongs to the new version.
+            let crash = ShutdownEvidence { end: None, ..evidence };
+            if crash != ShutdownEvidence::default() {
+                return Some(cause(&crash));
+            }
+            return reset.or_else(|| Some("it never reached STATE".to_owned()));
         }
-        if evidence.end != upgrade_reason {
-            return None;
-        }
-        // This boot ended in the upgrade, so a panic or watchdog reset recorded with it belongs to the new version.
-        let crash = ShutdownEvidence { end: None, ..evidence };
-        if crash == ShutdownEvidence::default() {
-            return Some("it never reached STATE".to_owned());
-        }
-        Some(cause(&crash))
-    })
+    }
+    reset
 }
 
 /// A boot log stored on disk.

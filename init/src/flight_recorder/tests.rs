@@ -195,6 +195,19 @@ fn upgrade_failure_reason_is_found_in_recent_boots() {
     boot("f", "0.2.0");
     record_build(root.path(), BuildId(2)).expect("noted");
     assert_eq!(why().as_deref(), Some("not blessed: the API does not answer"));
+
+    end("f", "upgrade to 0.2.0");
+    let attempt = |id: &str| {
+        boot(id, "0.2.0");
+        record_build(root.path(), BuildId(1)).expect("noted");
+    };
+    attempt("g");
+    let reset = "power loss, or a reset from outside";
+    assert_eq!(why().as_deref(), Some(reset), "an earlier upgrade's cause does not count");
+    attempt("h");
+    end("h", "not blessed: no network");
+    attempt("i");
+    assert_eq!(why().as_deref(), Some("not blessed: no network"), "a reset hides no cause");
 }
 
 #[test]
