@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use podium_local_cluster::boot::Firmware;
 use podium_local_cluster::cluster::GATEWAY;
 use podium_local_cluster::links::machine_name;
@@ -109,9 +109,25 @@ mod native {
                     .then_some(()))
             })?;
             rig.podium(&["replace", "n3", "--reinstall", "--yes"])?;
-            rig.until("three voters", |rig| {
-                Ok(rig.podium(&["voters"])?.contains("3 of 3 voters are Ready").then_some(()))
-            })
+            let wait_for_three_voters = |rig: &mut Rig| {
+                rig.until("three voters", |rig| {
+                    Ok(rig.podium(&["voters"])?.contains("3 of 3 voters are Ready").then_some(()))
+                })
+            };
+            wait_for_three_voters(rig)?;
+
+            // The machine has joined with its original config, so the guide says to revoke the new token.
+            let tokens = rig.podium(&["token", "list"])?;
+            let unused = tokens.split_whitespace().find(|word| word.starts_with("join-"));
+            let unused = unused.with_context(|| format!("no new token:\n{tokens}"))?;
+            rig.podium(&["token", "revoke", unused])?;
+            let tokens = rig.podium(&["token", "list"])?;
+            let is_revoked = |line: &str| line.starts_with(unused) && line.contains("Revoked");
+            ensure!(tokens.lines().any(is_revoked), "{tokens}");
+            rig.cluster.machine(2).cut_power()?;
+            rig.wait_for_ready(&[0, 1])?;
+            rig.cluster.machine(2).power_on()?;
+            wait_for_three_voters(rig)
         }
 
         fn patch_all(rig: &Rig, patch: &str) -> anyhow::Result<String> {
