@@ -63,6 +63,8 @@ pub(crate) struct BootSlots {
     status: SlotsStatus,
     /// Present while the boot assessment is in progress.
     assessment: Option<BootAssessment>,
+    /// The running image's boot counter when this boot began, which includes this attempt.
+    counter: Option<BootCounter>,
     /// A reason to fail the assessment regardless of the node's health.
     fatal_reason: Option<String>,
 }
@@ -157,7 +159,8 @@ impl BootSlots {
         let running_slot = slots.iter().find(|slot| slot.image == self.running);
         self.status.blessed = running_slot.is_some_and(|slot| slot.tries.is_none());
         self.assessment = None;
-        match running_slot.and_then(|slot| slot.tries) {
+        self.counter = running_slot.and_then(|slot| slot.tries);
+        match self.counter {
             None => {}
             Some(BootCounter { done: 0, .. }) => self.status.trouble = Some(NOT_COUNTED.to_owned()),
             Some(_) => {
@@ -170,16 +173,20 @@ impl BootSlots {
     /// Describes the running version's boot assessment and the other slot, for the boot log.
     fn summary(&self) -> String {
         let SlotsStatus { trouble, blessed, other, .. } = &self.status;
-        let state = match (blessed, trouble) {
-            (true, _) => "is blessed".to_owned(),
-            (false, Some(trouble)) => format!("is not blessed: {trouble}"),
-            (false, None) => "is on trial".to_owned(),
+        let state = match (blessed, trouble, self.counter) {
+            (true, ..) => "is blessed".to_owned(),
+            (false, Some(trouble), _) => format!("is not blessed: {trouble}"),
+            (false, None, None) => "is not blessed".to_owned(),
+            (false, None, Some(BootCounter { left, done })) => {
+                let attempts = done.saturating_add(left);
+                format!("is in boot assessment, attempt {done} of {attempts}")
+            }
         };
         let other = other.as_ref().map(|OtherSlot { version, failed }| {
             let build = if *version == self.running.version { "another build of " } else { "" };
             match failed {
                 Some(failed) => format!("; {build}{version} does not run: {failed}"),
-                None => format!("; {build}{version} rests"),
+                None => format!("; {build}{version} is inactive"),
             }
         });
         format!("{} {state}{}", self.running.version, other.unwrap_or_default())
@@ -316,7 +323,7 @@ fn describe_other_slot(
     let failed =
         failed.filter(|(failed_image, _)| *failed_image == image).map(
             |(_, attempts)| match attempts {
-                0 => "the boot manager has passed it by: its file is damaged".to_owned(),
+                0 => "the boot manager skipped it, because its file is damaged".to_owned(),
                 1 => "tried once".to_owned(),
                 attempts => format!("tried {attempts} times"),
             },
@@ -355,7 +362,10 @@ mod tests {
     fn assessment_starts_only_if_firmware_counts_boots() {
         let tried = Some(BootCounter { left: 2, done: 1 });
         let boots = judged([None, tried]);
-        assert_eq!(boots.summary(), "0.2.0 is on trial; 0.1.0 rests");
+        assert_eq!(
+            boots.summary(),
+            "0.2.0 is in boot assessment, attempt 1 of 3; 0.1.0 is inactive"
+        );
         assert!(boots.is_assessing() && !boots.may_go_on(Duration::from_secs(150)));
         let alone = judged([Some(BootCounter::INACTIVE), tried]);
         assert!(alone.may_go_on(Duration::from_secs(150)), "it would come back as it is");
@@ -372,8 +382,8 @@ mod tests {
         let after = |words| format!("0.2.0 is blessed; 0.1.0 does not run: {words}");
         assert_eq!(failed(BootCounter { left: 0, done: 3 }), after("tried 3 times"));
         assert_eq!(failed(BootCounter { left: 0, done: 1 }), after("tried once"));
-        let passed_by = after("the boot manager has passed it by: its file is damaged");
-        assert_eq!(failed(BootCounter::NEW), passed_by);
-        assert_eq!(failed(BootCounter::INACTIVE), "0.2.0 is blessed; 0.1.0 rests");
+        let skipped = after("the boot manager skipped it, because its file is damaged");
+        assert_eq!(failed(BootCounter::NEW), skipped);
+        assert_eq!(failed(BootCounter::INACTIVE), "0.2.0 is blessed; 0.1.0 is inactive");
     }
 }

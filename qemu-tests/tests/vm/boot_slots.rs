@@ -69,7 +69,7 @@ fn corrupt_initramfs_triggers_rollback() -> anyhow::Result<()> {
 
 #[test]
 fn boot_manager_skips_truncated_image() -> anyhow::Result<()> {
-    let why = "the boot manager has passed it by: its file is damaged";
+    let why = "the boot manager skipped it, because its file is damaged";
     falls_back("vm-slots-cut", Change::default(), |all| all / 2, why)
 }
 
@@ -78,13 +78,16 @@ pub(crate) fn the_next_version_keeps_what_the_first_has_written(
     rig: &mut Rig,
 ) -> anyhow::Result<Range<usize>> {
     let (first, next) = (original()?.version, NextVersion::after(&OsImage::open(&image()?)?)?);
-    wait_console(&mut rig.cluster, &format!("{first} is on trial"))?;
+    wait_console(&mut rig.cluster, &format!("{first} is in boot assessment"))?;
     rig.wait_blessed(&first.to_string())?;
     rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: of-the-first}}")?;
     let from = rig.cluster.machine(0).writes()?.entries().len();
     next.upload(rig, 0)?;
     next.ask(rig)?;
-    wait_console(&mut rig.cluster, &format!("{} is on trial; {first} rests", next.version))?;
+    wait_console(
+        &mut rig.cluster,
+        &format!("{} is in boot assessment, attempt 1 of 3; {first} is inactive", next.version),
+    )?;
     rig.wait_blessed(&next.version)?;
     rig.kubectl.run(&["get", "configmap", "of-the-first"])?;
     Ok(from..rig.cluster.machine(0).writes()?.entries().len())
@@ -99,7 +102,10 @@ fn and_so_does_the_first_when_the_cluster_goes_back(rig: &mut Rig) -> anyhow::Re
         "{{apiVersion: podium.dev/v1, kind: ClusterUpgrade, metadata: {{name: cluster}}, \
          spec: {{version: {first}, image: {{digest: 'sha256:{digest}'}}}}}}"
     ))?;
-    wait_console(&mut rig.cluster, &format!("{first} is on trial; {next} rests"))?;
+    wait_console(
+        &mut rig.cluster,
+        &format!("{first} is in boot assessment, attempt 1 of 1; {next} is inactive"),
+    )?;
     rig.wait_blessed(&first.to_string())?;
     rig.kubectl.run(&["get", "configmap", "of-the-first", "of-the-next"])?;
     Ok(())
@@ -156,4 +162,27 @@ fn boot_phases_are_found_in_the_init_binary() -> anyhow::Result<()> {
     assert_eq!(phases[..2], ["root", "mounts"]);
     assert_eq!(phases.last().map(String::as_str), Some("seal"));
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    /// docs/operate/failed-upgrade.md advises these resets.
+    #[test]
+    fn resets_use_up_the_boot_attempts() -> anyhow::Result<()> {
+        let (first, next) = (original()?.version, NextVersion::after(&OsImage::open(&image()?)?)?);
+        let rig = &mut Rig::boot(&options("vm-slots-resets")?)?;
+        rig.wait_blessed(&first.to_string())?;
+        next.upload(rig, 0)?;
+        next.ask(rig)?;
+        for attempt in 1..=3 {
+            let line = format!("{} is in boot assessment, attempt {attempt} of 3", next.version);
+            wait_console(&mut rig.cluster, &line)?;
+            rig.cluster.machine(0).cut_power()?;
+            rig.cluster.machine(0).power_on()?;
+        }
+        let line = format!("{first} is blessed; {} does not run: tried 3 times", next.version);
+        wait_console(&mut rig.cluster, &line)?;
+        rig.wait_blessed(&first.to_string())
+    }
 }

@@ -198,9 +198,9 @@ fn install_and_upgrade(
         let next = NextVersion::after(&OsImage::open(&image()?)?)?;
         next.upload(&mut machine.rig, 0)?;
         next.ask(&machine.rig)?;
-        machine.rig.wait_for_line(0, &[&format!("{} is on trial", next.version)])?;
+        machine.rig.wait_for_line(0, &[&format!("{} is in boot assessment", next.version)])?;
         machine.rig.wait_blessed(&next.version)?;
-        machine.boot_again(&format!("{} is blessed; {VERSION} rests", next.version))?;
+        machine.boot_again(&format!("{} is blessed; {VERSION} is inactive", next.version))?;
         machine.rig.kubectl.run(&["get", "configmap", "kept"]).map(drop)
     })
 }

@@ -79,7 +79,7 @@ fn move_disk(rig: &mut Rig) -> anyhow::Result<()> {
         machine.hardware.medium = None;
         machine.change_firmware(firmware)?;
         machine.power_on()?;
-        let slots = format!("{} is blessed; {} rests", original.next(), original.version);
+        let slots = format!("{} is blessed; {} is inactive", original.next(), original.version);
         rig.wait_for_line(0, &[&slots])?;
         rig.wait_ready()?;
         rig.kubectl.run(&["get", "configmap", "of-the-first"])?;

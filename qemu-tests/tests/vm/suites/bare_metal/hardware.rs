@@ -72,7 +72,7 @@ fn media_install_it() -> anyhow::Result<()> {
     };
     to_ready(&mut rig, 0, "a CD with a config, to NVMe, e1000e", |rig| {
         // The CD stays in its drive.
-        rig.wait_for_line(0, &["slots", "is on trial"]).map(drop)
+        rig.wait_for_line(0, &["slots", "is in boot assessment"]).map(drop)
     })?;
     rig.wait_for_line(0, &["is blessed"])?;
     rig.cluster.machine(0).screenshot(&project().join("docs/images/console.png"))?;
@@ -121,7 +121,7 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
             set_up(rig, "{disk: {model: 'QEMU*', minSize: 8GB}, wipe: true}").map(Some)
         })?;
         rig.wait_for_line(1, &["rebooting: installed to"])?;
-        rig.wait_for_line(1, &["slots", "is on trial"]).map(drop)
+        rig.wait_for_line(1, &["slots", "is in boot assessment"]).map(drop)
     })?;
     let second = rig.cluster.machine(1);
     second.cut_power()?;

@@ -53,5 +53,5 @@ fn approve(rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
     );
     print!("{}", rig.podium(&["machine", "approve", &name, "--fingerprint", &fingerprint])?);
     rig.wait_for_line(machine, &["rebooting: installed to"])?;
-    rig.wait_for_line(machine, &["slots", "is on trial"]).map(drop)
+    rig.wait_for_line(machine, &["slots", "is in boot assessment"]).map(drop)
 }
