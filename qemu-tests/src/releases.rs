@@ -13,7 +13,7 @@ use podium_local_cluster::boot::OsImage;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::{ClusterOptions, debian};
 
-use crate::scenario::{Rig, image, project};
+use crate::scenario::{Rig, default_options, image, project};
 use crate::versions::MACHINES;
 
 /// The time allowed for a clean shutdown on a busy host.
@@ -71,7 +71,7 @@ impl Release {
 
     pub fn existing_cluster(&self, name: &str) -> anyhow::Result<ClusterOptions> {
         let layout = Layout::new(&project().join(".podium"), name)?;
-        let defaults = ClusterOptions::new(layout, self.image.clone());
+        let defaults = default_options(layout, self.image.clone());
         // An unoptimised image needs more than the default memory.
         Ok(ClusterOptions { processors: 1, memory_mebibytes: 768, ..defaults })
     }

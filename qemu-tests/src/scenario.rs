@@ -98,7 +98,13 @@ pub fn image() -> anyhow::Result<PathBuf> {
 pub fn blank(name: &str) -> anyhow::Result<ClusterOptions> {
     let layout = Layout::new(&project().join(".podium"), name)?;
     let _ = std::fs::remove_dir_all(layout.cluster());
-    Ok(ClusterOptions::new(layout, image()?))
+    Ok(default_options(layout, image()?))
+}
+
+/// Returns the options that the clusters of all tests start from.
+#[must_use]
+pub fn default_options(layout: Layout, image: PathBuf) -> ClusterOptions {
+    ClusterOptions { lacks_cmpxchg16b: true, ..ClusterOptions::new(layout, image) }
 }
 
 /// Options of a new cluster of `machines` for a test in a module named `native`. `PODIUM_TEST_PROVIDER=qemu` runs it in QEMU instead.

@@ -102,6 +102,8 @@ pub struct ClusterOptions {
     pub volatile_cache: bool,
     /// Whether kernel logs survive a panic (pstore).
     pub panic_store: bool,
+    /// See [`VmOptions::lacks_cmpxchg16b`](crate::vm::VmOptions::lacks_cmpxchg16b).
+    pub lacks_cmpxchg16b: bool,
     /// Hook that edits the shared machine config before it is written.
     pub edit_config: fn(&mut document::Document),
     /// Additional raw disks, attached to every machine. Use only with a single machine.
@@ -165,6 +167,7 @@ impl ClusterOptions {
             registry: true,
             api_port: 0,
             volatile_cache: false,
+            lacks_cmpxchg16b: false,
             panic_store: false,
             edit_config: |_| {},
             extra_disks: Vec::new(),

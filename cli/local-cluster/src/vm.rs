@@ -73,6 +73,9 @@ pub struct VmOptions {
     pub volatile_cache: bool,
     /// Whether kernel logs survive a panic, through ACPI ERST as on servers.
     pub panic_store: bool,
+    /// Whether an emulated amd64 CPU lacks `cmpxchg16b` if the machine boots through firmware. The kernel's command line
+    /// is then fixed, so nothing else avoids the bug in that instruction of QEMU 7. Programs for x86-64-v2 cannot run.
+    pub lacks_cmpxchg16b: bool,
 }
 
 /// A machine of a local cluster. Its disk persists across power cycles.

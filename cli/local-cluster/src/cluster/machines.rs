@@ -65,6 +65,7 @@ pub(super) fn create(
             clock: options.clock.clone(),
             volatile_cache: options.volatile_cache,
             panic_store: options.panic_store,
+            lacks_cmpxchg16b: options.lacks_cmpxchg16b,
         };
         let folder = options.layout.machine(index);
         vms.push(Vm::new(

@@ -244,6 +244,9 @@ impl Vm {
             std::fs::write(&file, memory_wipe::program(start, options.memory_mebibytes))
                 .context("write the memory wipe image")?;
             arguments.push(("-device", format!("loader,file={}", file.display())));
+            if options.lacks_cmpxchg16b && self.architecture == Architecture::Amd64 {
+                arguments.push(("-global", "x86_64-cpu.cx16=off".to_owned()));
+            }
         }
         Ok(arguments)
     }

@@ -12,7 +12,7 @@ use podium_local_cluster::vm::UEFI_VARIABLES;
 use podium_local_cluster::write_cache::Rng;
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::power_cuts::{PowerCut, Replay};
-use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, image, project};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, default_options, image, project};
 use podium_qemu_tests::versions::NextVersion;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -110,7 +110,7 @@ impl Recording {
         let options = ClusterOptions {
             firmware: Firmware::Uefi,
             registry: false,
-            ..ClusterOptions::new(layout()?, image()?)
+            ..default_options(layout()?, image()?)
         };
         let machine = options.layout.machine(0);
         fs::rename(self.folder.join("cut.raw"), machine.join("disk.raw"))?;
