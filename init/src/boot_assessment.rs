@@ -63,18 +63,21 @@ pub(crate) fn find_new_failure<'a>(
 }
 
 /// Combines the node's health with the state of the boot. The node starts before the last phases, and can serve while
-/// one of them hangs or after one has failed.
+/// one of them hangs or after one has failed. A failed phase is named first, as the likely cause of what the node lacks.
 pub(crate) fn include_boot(
     node: Health,
     waiting_phase: Option<&str>,
     new_failure: Option<&PhaseReport>,
 ) -> Health {
-    match (waiting_phase, new_failure) {
-        (Some(phase), _) => Health::Lacking(format!("the boot phase `{phase}` has not finished")),
-        (None, Some(PhaseReport { name, detail, .. })) if node == Health::Serving => {
-            Health::Lacking(format!("the boot phase `{name}` fails only on this image: {detail}"))
-        }
-        (None, _) => node,
+    if let Some(phase) = waiting_phase {
+        return Health::Lacking(format!("the boot phase `{phase}` has not finished"));
+    }
+    let Some(PhaseReport { name, detail, .. }) = new_failure else { return node };
+    let failure = format!("the boot phase `{name}` fails only on this image: {detail}");
+    match node {
+        Health::Serving => Health::Lacking(failure),
+        Health::Lacking(symptom) => Health::Lacking(format!("{failure}; {symptom}")),
+        Health::Leaderless(_) | Health::Unknown => node,
     }
 }
 
@@ -248,8 +251,12 @@ mod tests {
         assert_eq!(include_boot(Health::Serving, None, None), Health::Serving);
     }
 
-    /// Returns the report of a serving node after a boot in which one phase has failed.
     fn serving_after_failure(phase: &str, tolerated: &str) -> Event {
+        report_after_failure(Health::Serving, phase, tolerated)
+    }
+
+    /// Returns the report of a node after a boot in which one phase has failed.
+    fn report_after_failure(node: Health, phase: &str, tolerated: &str) -> Event {
         let report = |name: &str, outcome| PhaseReport {
             name: name.to_owned(),
             began: Duration::ZERO,
@@ -259,7 +266,7 @@ mod tests {
         };
         let trace = [report("root", PhaseOutcome::Done), report(phase, PhaseOutcome::Failed)];
         let failure = find_new_failure(&trace, &[tolerated.to_owned()].into());
-        Event::HealthReport(include_boot(Health::Serving, None, failure))
+        Event::HealthReport(include_boot(node, None, failure))
     }
 
     #[test]
@@ -268,6 +275,17 @@ mod tests {
         let (at, found) = verdict(BootAssessment::new(1, true), &timeline, 200).unzip();
         let reason = "the boot phase `tuning` fails only on this image: no tcp_bbr";
         assert_eq!((at, found), (Some(120), gives_up(reason)));
+    }
+
+    #[test]
+    fn failed_boot_phase_is_named_before_what_the_node_lacks() {
+        let report = |node| report_after_failure(node, "devices", "watchdog");
+        assert_eq!(
+            report(Health::Lacking("no address".to_owned())),
+            lacking("the boot phase `devices` fails only on this image: no tcp_bbr; no address")
+        );
+        let leaderless = Health::Leaderless("no leader".to_owned());
+        assert_eq!(report(leaderless.clone()), Event::HealthReport(leaderless));
     }
 
     #[test]
