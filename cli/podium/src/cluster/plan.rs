@@ -11,7 +11,7 @@ use clap::Subcommand;
 use podium_client::exit::ExitReason;
 use podium_diagnostics::plan::{
     FAULT_TOLERANCE_PATH, FaultTolerance, Finding, NAMESPACE_PARAMETER, PLAN_PATH, PlanReport,
-    PlanRequest,
+    PlanRequest, QUORUM_LOST,
 };
 use serde_json::json;
 
@@ -204,7 +204,10 @@ pub(super) fn render_fault_tolerance(result: &FaultTolerance) -> String {
     };
     let machines = result.single_points_of_failure.iter();
     let lines = machines.filter_map(|(name, blockers)| {
-        Some(format!("losing {name}: {}", format_finding(blockers.first()?)))
+        // The loss of quorum affects all workloads, so it is shown in place of any other blocker.
+        let quorum_loss = blockers.iter().find(|blocker| blocker.reason == QUORUM_LOST);
+        let worst = quorum_loss.or(blockers.first())?;
+        Some(format!("losing {name}: {}", format_finding(worst)))
     });
     format!("survives the loss of any one machine: {verdict}{}", format_list(lines.collect()))
 }
@@ -264,4 +267,26 @@ fn format_list(mut lines: Vec<String>) -> String {
         lines.push(format!("and {omitted} more; `-o json` lists all"));
     }
     lines.iter().flat_map(|line| ["\n  ", line]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_names_the_loss_of_quorum_before_other_blockers() {
+        let finding = |reason: &str, object: &str| Finding {
+            reason: reason.to_owned(),
+            object: object.to_owned(),
+            message: "is lost".to_owned(),
+        };
+        let service = finding("NoEndpoints", "Service default/web");
+        let voter = ("n1".to_owned(), vec![service.clone(), finding(QUORUM_LOST, "Cluster")]);
+        let worker = ("n2".to_owned(), vec![service]);
+        let single_points_of_failure = [voter, worker].into();
+        let result = FaultTolerance { single_points_of_failure, ..FaultTolerance::default() };
+        let text = render_fault_tolerance(&result);
+        let lines: Vec<&str> = text.lines().skip(1).map(str::trim).collect();
+        assert_eq!(lines, ["losing n1: Cluster is lost", "losing n2: Service default/web is lost"]);
+    }
 }

@@ -124,6 +124,9 @@ pub struct Quorum {
     pub holds: bool,
 }
 
+/// The reason of a finding that no majority of the voters remains.
+pub const QUORUM_LOST: &str = "QuorumLost";
+
 /// One predicted problem.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Finding {

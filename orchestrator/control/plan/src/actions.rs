@@ -6,6 +6,7 @@ use podium_api::Status;
 use podium_controllers::Cache;
 use podium_controllers::cache::ZONE;
 use podium_controllers::pod::Pod;
+use podium_diagnostics::plan::QUORUM_LOST;
 use podium_types::kind::resources::{CLUSTER_UPGRADES, MACHINES, NODES};
 use podium_types::{ClusterUpgrade, Machine, ObjectKey, Step, object};
 use serde_json::{Value, json};
@@ -111,7 +112,7 @@ pub(crate) fn lose(simulation: &mut Simulation<'_>, lost: &[String]) -> Result<(
         "loses quorum with {} of {} voters: the API rejects writes and no pod is rescheduled",
         quorum.available, quorum.voters
     );
-    simulation.findings.block("QuorumLost", "Cluster".to_owned(), message);
+    simulation.findings.block(QUORUM_LOST, "Cluster".to_owned(), message);
     Ok(())
 }
 
@@ -140,9 +141,9 @@ pub(crate) fn reboot(simulation: &mut Simulation<'_>, machines: &[String]) -> Re
         );
         // A smaller cluster has no other way to reboot.
         if quorum.voters < 3 {
-            simulation.findings.warn("QuorumLost", "Cluster".to_owned(), message);
+            simulation.findings.warn(QUORUM_LOST, "Cluster".to_owned(), message);
         } else {
-            simulation.findings.block("QuorumLost", "Cluster".to_owned(), message);
+            simulation.findings.block(QUORUM_LOST, "Cluster".to_owned(), message);
         }
     }
     simulation.lowest_quorum = Some(quorum);
@@ -194,7 +195,7 @@ pub(crate) fn upgrade(
     if simulation.quorum().voters < 3 {
         let message =
             "has fewer than three voters, so the API is unavailable while a voter reboots";
-        simulation.findings.warn("QuorumLost", "Cluster".to_owned(), message.to_owned());
+        simulation.findings.warn(QUORUM_LOST, "Cluster".to_owned(), message.to_owned());
     }
     simulation
         .findings
