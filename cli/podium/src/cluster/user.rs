@@ -176,6 +176,9 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             let people = api.items_as(PEOPLE)?;
             let bindings = list_bindings(&api)?;
             let rows = build_rows(&people, &bindings);
+            if rows.is_empty() {
+                progress::note("The cluster has no users.");
+            }
             output::print_result(&json!({"users": rows}), format_rows(&rows))
         }
         Command::Remove(UserArgs { user, cluster }) => {

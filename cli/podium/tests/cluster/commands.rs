@@ -120,6 +120,7 @@ fn upgrade_uploads_or_references_image() {
 #[test]
 fn user_kubeconfig_has_servers_but_no_admin_credentials() {
     let world = Fixture::new();
+    assert_eq!(world.run("user list").error, "The cluster has no users.\n");
     let config = world.json("user add anna --role view --namespace default");
     assert_eq!(config["clusters"][0]["cluster"]["server"], world.url);
     assert_eq!(config["contexts"][0]["context"]["namespace"], "default");
