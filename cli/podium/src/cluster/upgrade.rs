@@ -403,6 +403,10 @@ fn format_status(upgrade: Option<&ClusterUpgrade>, machines: &[Machine]) -> Stri
     if !lines.is_empty() {
         lines.push(String::new());
     }
+    let has_two_builds = machines
+        .iter()
+        .map(|machine| &machine.status.os)
+        .any(|os| !os.other.version.is_empty() && os.other.version == os.running.version);
     for machine in machines {
         let name = machine.name();
         let os = &machine.status.os;
@@ -410,6 +414,10 @@ fn format_status(upgrade: Option<&ClusterUpgrade>, machines: &[Machine]) -> Stri
             &machine.status.version
         } else {
             &os.running.version
+        };
+        let release = match os.running.digest.get(..SHORT_DIGEST_BYTES) {
+            Some(short) if has_two_builds => format!("{version} ({short})"),
+            Some(_) | None => version.clone(),
         };
         let other = match os.other.version.as_str() {
             "" => String::new(),
@@ -420,7 +428,7 @@ fn format_status(upgrade: Option<&ClusterUpgrade>, machines: &[Machine]) -> Stri
             phase @ ("Fetching" | "Refused" | "Booting" | "Trying" | "FellBack") => phase,
             _ => "",
         };
-        let line = format!("{name:8} {version:10} {phase:9} {other:28} {}", os.message);
+        let line = format!("{name:8} {release:10} {phase:9} {other:28} {}", os.message);
         lines.push(line.trim_end().to_owned());
     }
     lines.join("\n") + "\n"
@@ -466,6 +474,20 @@ n2       0.1.0      Booting   0.2.0 in the other slot
 n3       0.1.0
 ";
         assert_eq!(format_status(Some(&upgrade("True", Value::Null)), &machines), expected);
+    }
+
+    #[test]
+    fn upgrade_status_tells_builds_of_one_version_apart() {
+        let slot = |digit: &str| json!({"version": "0.2.0", "digest": format!("sha256:{}", digit.repeat(64))});
+        let machines = [
+            machine("n1", true, "True", json!({"running": slot("b"), "other": slot("a")})),
+            machine("n2", true, "True", json!({"running": slot("a")})),
+        ];
+        let expected = "\
+n1       0.2.0 (sha256:bbbbbbbbbbbb)           another build in the other slot
+n2       0.2.0 (sha256:aaaaaaaaaaaa)
+";
+        assert_eq!(format_status(None, &machines), expected);
     }
 
     #[test]
