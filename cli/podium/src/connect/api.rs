@@ -298,8 +298,17 @@ impl Api {
         }
     }
 
-    /// Converts a connection error into advice for the user, with its exit code.
+    /// Converts a request's connection error into advice for the user, with its exit code.
     fn explain_failure(&self, method: &Method, error: &anyhow::Error) -> anyhow::Error {
+        let advice = match *method {
+            Method::GET => "try again",
+            _ => "the request may have been applied, so check before retrying",
+        };
+        self.explain_disconnect(advice, error)
+    }
+
+    /// Describes a connection error with this advice, unless the server has refused the client's certificate.
+    pub(super) fn explain_disconnect(&self, advice: &str, error: &anyhow::Error) -> anyhow::Error {
         if servers::is_certificate_refused(error) {
             return ExitReason::Denied.because(format!(
                 "authentication failed: cluster {} refuses your key or certificate, which may have been revoked; ask an \
@@ -308,10 +317,6 @@ impl Api {
                 self.context.name
             ));
         }
-        let advice = match *method {
-            Method::GET => "try again",
-            _ => "the request may have been applied, so check before retrying",
-        };
         let name = &self.context.name;
         let cause = servers::describe_error(error);
         ExitReason::Unreachable

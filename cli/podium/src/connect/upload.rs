@@ -14,10 +14,11 @@ use super::Api;
 /// Read buffer size.
 const BUFFER_BYTES: usize = 256 * 1024;
 const CHANGED: &str = "the file changed during the upload";
+const INTERRUPTED: &str = "the upload was interrupted, so run the command again";
 
 impl Api {
     /// Posts a file, which other threads may upload at the same time. The server can reject it, as for lack of space,
-    /// before the body is sent. An HTTP error status is returned as a response.
+    /// before the body is sent. An HTTP error status is returned as a response. The request must be safe to repeat.
     pub(crate) fn upload(
         &self,
         path: &str,
@@ -29,19 +30,20 @@ impl Api {
             (CONTENT_LENGTH, HeaderValue::from(bytes)),
             (EXPECT, HeaderValue::from_static("100-continue")),
         ]);
-        let mut upload =
-            match self.begin("POST", path, headers, Some(timeout))?.wait_for_continue()? {
-                Ok(upload) => upload,
-                Err(response) => return Ok(response),
-            };
+        let explain = |error| self.explain_disconnect(INTERRUPTED, &error);
+        let exchange = self.begin("POST", path, headers, Some(timeout))?;
+        let mut upload = match exchange.wait_for_continue().map_err(explain)? {
+            Ok(upload) => upload,
+            Err(response) => return Ok(response),
+        };
         let mut buffer = vec![0; BUFFER_BYTES];
         let mut offset = 0;
         while let length @ 1.. = file.read_at(&mut buffer, offset)? {
             offset += length as u64;
             ensure!(offset <= bytes, CHANGED);
-            upload.write(buffer[..length].to_vec())?;
+            upload.write(buffer[..length].to_vec()).map_err(explain)?;
         }
         ensure!(offset == bytes, CHANGED);
-        upload.finish()
+        upload.finish().map_err(explain)
     }
 }

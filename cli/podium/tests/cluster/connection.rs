@@ -1,5 +1,7 @@
 //! Tests of cluster selection, authentication and connection exit codes.
 
+use std::io::{self, Read as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 
 use serde_json::{Value, json};
@@ -101,7 +103,7 @@ fn server_verification_follows_kubeconfig() {
 #[test]
 fn dead_and_hanging_servers_are_skipped() {
     let world = Fixture::new();
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let hangs = format!("https://{}", listener.local_addr().expect("bound"));
     let more =
         json!([{"name": "podium.dev/servers", "extension": {"servers": [hangs, world.url]}}]);
@@ -111,6 +113,42 @@ fn dead_and_hanging_servers_are_skipped() {
     world.run(&format!("voters --endpoint {DEAD},{}", world.url)).ok();
     world.run("voters --endpoint 127.0.0.1:1").fails(3, "try another machine with --endpoint");
     world.run("voters --endpoint 127.0.0.1:1").fails(3, "`podium machine status ADDRESS`");
+}
+
+/// Starts a proxy for `server` that closes each connection once its client has sent `limit` bytes. Returns its URL.
+fn start_failing_proxy(server: &str, limit: u64) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("https://{}", listener.local_addr().expect("bound"));
+    let server = server.trim_start_matches("https://").to_owned();
+    let forward = |from: TcpStream, mut to: TcpStream, limit| {
+        std::thread::spawn(move || {
+            // Either side may already have closed its connection.
+            let _ = io::copy(&mut (&from).take(limit), &mut to);
+            let _ = [from, to].map(|stream| stream.shutdown(Shutdown::Both));
+        })
+    };
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let server = TcpStream::connect(&server).expect("the server");
+            let clone = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
+            forward(clone(&server), clone(&client), u64::MAX);
+            forward(client, server, limit);
+        }
+    });
+    url
+}
+
+#[test]
+fn interrupted_upload_advises_repeating_the_command() {
+    let world = Fixture::new();
+    world.write("work/new.efi", &"x".repeat(4 << 20));
+    let proxy = json!({"server": start_failing_proxy(&world.url, 100_000)});
+    let kubeconfig = world.kubeconfig(&proxy, &user(&world.pki.self_signed(true)));
+    world
+        .run(&format!("upgrade new.efi {kubeconfig}"))
+        .fails(3, "the upload was interrupted, so run the command again");
+    // The fake machine rejects each image that it has received whole.
+    world.run("upgrade new.efi").fails(1, "4194304 bytes");
 }
 
 #[test]
