@@ -71,7 +71,12 @@ pub(super) fn override_wait_for_members(rig: &mut Rig) -> anyhow::Result<()> {
     let advice = rig.wait_for_remedy(Quote(
         "`kubectl annotate {operation} {name} podium.dev/skip-workload-waits={generation} --overwrite`",
     ))?;
-    assert_eq!(rig.kubectl_in("shop", &["get", "pods", "-o=name"])?.lines().count(), 1);
+    // The wait begins while the evicted member is still terminating.
+    let remaining = rig.until("the evicted member to be deleted", |rig| {
+        let members = rig.kubectl_in("shop", &["get", "pods", "-o=name"])?.lines().count();
+        Ok((members < 2).then_some(members))
+    })?;
+    assert_eq!(remaining, 1);
     rig.follow(&advice)?;
     assert!(reboot.process.0.wait()?.success());
     rig.wait_until_resolved("MachineOperation")
