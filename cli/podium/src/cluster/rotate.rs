@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use self::files::CredentialFiles;
 use self::key_status::{KeyRing, KeyStatus};
 use self::propagation::Scope;
-use crate::connect::api::decode;
+use crate::connect::api::{decode, is_transient};
 use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
 use crate::{duration, output, progress};
@@ -202,11 +202,7 @@ fn read_keys(api: &Api) -> anyhow::Result<KeyStatus> {
 /// Repeats a request while the cluster is unavailable.
 pub(super) fn retry<T>(request: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let attempt = || match request() {
-        Err(error)
-            if matches!(ExitReason::of(&error), ExitReason::Unreachable | ExitReason::Trouble) =>
-        {
-            Ok(None)
-        }
+        Err(error) if is_transient(&error) => Ok(None),
         result => result.map(Some),
     };
     progress::until(RETRY_TIMEOUT, POLL_INTERVAL, attempt)?.map_or_else(request, Ok)

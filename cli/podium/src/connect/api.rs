@@ -74,6 +74,11 @@ pub(crate) struct Status {
     pub(crate) message: Option<String>,
 }
 
+/// The API server has given up on a request, as when the cluster has just lost its quorum.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; a change may have been applied, and `podium why` shows the cluster's state")]
+struct ServerTimeout(String);
+
 impl Api {
     /// Loads the credentials without sending a request.
     pub(crate) fn new(context: Context) -> anyhow::Result<Self> {
@@ -260,11 +265,13 @@ impl Api {
     }
 
     /// Sends a request and reads its response. A read moves on to the next server once after a broken connection, and
-    /// whenever a server has no leader.
+    /// whenever a server has no leader. It also does so once after a timeout in the server, by which time a server that
+    /// has lost its leader answers with the last known state.
     fn exchange(&self, head: &RequestHead, body: &[u8]) -> anyhow::Result<HttpResponse> {
         let is_read = head.method == Method::GET;
         let timeout = if is_read { READ_LIMIT } else { WRITE_LIMIT };
         let mut may_retry = is_read && self.servers.len() > 1;
+        let mut may_retry_timeout = is_read;
         let mut untried_servers =
             if is_read && !self.is_stale() { self.servers.len() - 1 } else { 0 };
         loop {
@@ -276,6 +283,9 @@ impl Api {
                         && (response.status == 503 || session.stale_warning.is_some()) =>
                 {
                     untried_servers -= 1;
+                }
+                Ok(response) if may_retry_timeout && response.status == 504 => {
+                    may_retry_timeout = false;
                 }
                 Ok(response) => {
                     if let Some(warning) = &session.stale_warning
@@ -355,8 +365,15 @@ pub(crate) fn text(response: &HttpResponse) -> anyhow::Result<String> {
             .because(format!("{message}; `kubectl auth can-i --list` shows your permissions")),
         404 => ExitReason::NotFound.because(message),
         503 => ExitReason::Trouble.because(message),
+        504 => ServerTimeout(message).into(),
         _ => ExitReason::Failed.because(message),
     })
+}
+
+/// Whether a request has failed only because the cluster is unavailable for now. A write may have been applied.
+pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
+    matches!(ExitReason::of(error), ExitReason::Unreachable | ExitReason::Trouble)
+        || error.is::<ServerTimeout>()
 }
 
 /// Percent-encodes a path segment or query value (RFC 3986, 2.3).
@@ -387,8 +404,10 @@ mod tests {
         assert_eq!(refused(400, message).to_string(), "2 boots of n2 are kept");
         assert_eq!(refused(502, "<html>").to_string(), "HTTP 502");
         let codes =
-            [400, 401, 403, 404, 503].map(|status| ExitReason::of(&refused(status, message)));
-        assert_eq!(codes.map(|code| code as u8), [1, 4, 4, 5, 6]);
+            [400, 401, 403, 404, 503, 504].map(|status| ExitReason::of(&refused(status, message)));
+        assert_eq!(codes.map(|code| code as u8), [1, 4, 4, 5, 6, 1]);
+        let is_retried = |status| is_transient(&refused(status, message).context("expel n2"));
+        assert_eq!([400, 500, 503, 504].map(is_retried), [false, false, true, true]);
     }
 
     #[test]

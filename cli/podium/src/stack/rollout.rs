@@ -92,13 +92,7 @@ impl Rollout<'_> {
             let (objects, pods) = match observe(namespace) {
                 Ok(observed) => observed,
                 // The rollout goes on while the cluster elects a leader.
-                Err(error)
-                    if Instant::now() < deadline
-                        && matches!(
-                            ExitReason::of(&error),
-                            ExitReason::Unreachable | ExitReason::Trouble
-                        ) =>
-                {
+                Err(error) if Instant::now() < deadline && api::is_transient(&error) => {
                     std::thread::sleep(POLL_INTERVAL);
                     continue;
                 }

@@ -70,8 +70,7 @@ pub(crate) struct Outage {
 impl Outage {
     /// Waits for the next attempt, or returns the error if there is none.
     pub(crate) fn wait(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
-        let is_transient =
-            matches!(ExitReason::of(&error), ExitReason::Unreachable | ExitReason::Trouble);
+        let is_transient = api::is_transient(&error);
         if !is_transient || self.started.is_some_and(|started| started.elapsed() > OUTAGE_LIMIT) {
             return Err(error);
         }
