@@ -21,13 +21,22 @@ pub struct Advice {
 impl Quote {
     /// Finds the quote in a program's output, and returns its last command as it was printed.
     pub fn find_in(self, output: &str) -> anyhow::Result<Advice> {
-        let command =
-            podium_remedy::list_commands(self.0).last().context("the quote has no command")?;
+        let command = self.last_command()?;
         let (before, after) = self.0.rsplit_once(&format!("`{command}`")).context("no command")?;
         let [before, after] = [before, after].map(|text| to_pattern(text, ".*?"));
         let pattern = format!("(?s){before}`({})`{after}", to_pattern(command, "[^`]*?"));
         let found = Regex::new(&pattern)?.captures(output);
         Advice::parse(&found.with_context(|| format!("{:?} is not in: {output}", self.0))?[1])
+    }
+
+    /// Returns the quote's last command as its template spells it. This is only for a message that a cluster prints too
+    /// briefly to wait for, and that another test produces.
+    pub fn parse_command(self) -> anyhow::Result<Advice> {
+        Advice::parse(self.last_command()?)
+    }
+
+    fn last_command(self) -> anyhow::Result<&'static str> {
+        podium_remedy::list_commands(self.0).last().context("the quote has no command")
     }
 
     /// Finds the quote in the error of a command that must have failed.

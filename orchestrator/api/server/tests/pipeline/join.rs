@@ -3,6 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_api::pipeline::join::{FOUNDING_LIFE, JoinAttempt, JoinError};
+use podium_api::revocations::check_expulsions_complete;
+use podium_store::{Member, MemberId, StoreHandle as _};
 use podium_types::kinds::podium::join_token::{FOUNDING, LABEL};
 use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
 
@@ -124,6 +126,30 @@ fn removed_machine_cannot_rejoin_with_old_or_new_key() {
             }
         });
     }
+}
+
+#[test]
+fn deletion_and_key_rotation_wait_until_an_expelled_machine_has_left_the_store() {
+    block_on(async {
+        let (world, leader) = crate::round_trips::with_leader().await;
+        token(&world, 1, json!({})).await;
+        admitted(&world, join_request("stolen", 7, 1)).await;
+        let learner = Member { id: MemberId(2), public_key: vec![7] };
+        leader.membership.lock().unwrap().members.insert(learner.id, learner);
+        let check_rotation = || check_expulsions_complete(&*leader, &leader.local());
+        check_rotation().expect("no machine is expelled");
+
+        let (stolen, options) = (machine("stolen"), DeleteOptions::default());
+        world.merge(&stolen, "", json!({"spec": {"voting": "Expelled"}})).await.expect("expelled");
+        let refusal = world.delete(&stolen, &options).await.expect_err("it is a member");
+        assert!(refusal.message.contains("`podium machine expel NAME`"), "{refusal:?}");
+        let refusal = check_rotation().expect_err("it would receive the key");
+        assert!(refusal.message.contains("`podium machine expel stolen`"), "{refusal:?}");
+
+        leader.membership.lock().unwrap().members.clear();
+        check_rotation().expect("it has left");
+        world.delete(&stolen, &options).await.expect("it has left");
+    });
 }
 
 #[test]

@@ -4,17 +4,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, ready};
-use podium_store::{LeaderState, Outcome, StoreError, StoreHandle, Transaction, View, Watch};
+use podium_store::{
+    LeaderState, Membership, Outcome, StoreError, StoreHandle, Transaction, View, Watch,
+};
 
 use super::*;
 
 const CURRENT_TERM: u64 = 2;
 
-struct Leader {
+pub(crate) struct Leader {
     store: Arc<dyn StoreHandle>,
     round_trips: AtomicUsize,
     /// What the next unconfirmed read returns, as from an earlier term.
     stale_view: Mutex<Option<View>>,
+    pub(crate) membership: Mutex<Membership>,
 }
 
 impl Leader {
@@ -73,7 +76,8 @@ impl StoreHandle for Leader {
     }
 
     fn status(&self) -> podium_store::Status {
-        self.store.status()
+        let membership = self.membership.lock().unwrap().clone();
+        podium_store::Status { membership, ..self.store.status() }
     }
 
     fn standing(&self) -> LeaderState {
@@ -85,12 +89,13 @@ impl StoreHandle for Leader {
     }
 }
 
-async fn with_leader() -> (Fixture, Arc<Leader>) {
+pub(crate) async fn with_leader() -> (Fixture, Arc<Leader>) {
     let mut world = Fixture::new().await;
     let leader = Arc::new(Leader {
         store: Arc::new(world.store.clone()),
         round_trips: AtomicUsize::new(0),
         stale_view: Mutex::default(),
+        membership: Mutex::default(),
     });
     world.pipeline = world.pipeline.with_store(leader.clone());
     (world, leader)
