@@ -172,6 +172,42 @@ impl SecretsDir {
         self.name.as_deref().unwrap_or(rig::DEFAULT)
     }
 
+    /// Returns how messages refer to the cluster. A credentials directory does not record its cluster's name.
+    fn describe(&self) -> String {
+        match (&self.name, &self.credentials) {
+            (None, Some(folder)) => format!("the cluster of {}", folder.display()),
+            _ => format!("cluster {}", self.name()),
+        }
+    }
+
+    fn explain_missing_credentials(&self, error: &anyhow::Error) -> anyhow::Error {
+        let error = format!("{error:#}");
+        let message = match self.credentials {
+            Some(_) => format!("--credentials: no credentials found ({error})"),
+            None => remedy!(
+                "no credentials found for cluster {name} ({error}): pass --credentials or --context, or create a \
+                 local cluster with `podium up --name {name}`",
+                name = self.name(),
+                error
+            )
+            .to_string(),
+        };
+        ExitReason::Unreachable.because(message)
+    }
+
+    fn explain_missing_address(&self) -> anyhow::Error {
+        let message = match self.credentials {
+            Some(_) => format!("the address of {} is unknown: pass --endpoint", self.describe()),
+            None => remedy!(
+                "the address of cluster {name} is unknown: pass --endpoint, or save it with `podium kubeconfig \
+                 --merge --name {name} --endpoint ADDRESS`",
+                name = self.name()
+            )
+            .to_string(),
+        };
+        ExitReason::Unreachable.because(message)
+    }
+
     /// Returns the local cluster of this name, unless an endpoint is given.
     pub(crate) fn rig(&self, dir: &Path) -> Option<Layout> {
         if self.endpoint.is_empty() { rig::find(dir, self.name()) } else { None }
@@ -179,26 +215,14 @@ impl SecretsDir {
 
     /// Returns an admin client, after token-authenticated CA discovery.
     pub(crate) fn api(&self, dir: &Path) -> anyhow::Result<Api> {
-        let name = self.name();
-        let folder = self.folder(dir);
-        let credentials = Credentials::open(&folder).map_err(|error| {
-            ExitReason::Unreachable.because(remedy!(
-                "no credentials found for cluster {name} ({error}): pass --credentials or --context, or create a \
-                 local cluster with `podium up --name {name}`",
-                name,
-                error = format!("{error:#}")
-            ).to_string())
-        })?;
+        let credentials = Credentials::open(&self.folder(dir))
+            .map_err(|error| self.explain_missing_credentials(&error))?;
         let mut urls = match self.rig(dir) {
             Some(rig) => vec![format!("https://{}", rig::control::status(&rig)?.api)],
             None => servers::resolve_endpoints(&self.endpoint)?,
         };
         if urls.is_empty() {
-            return Err(ExitReason::Unreachable.because(remedy!(
-                "the address of cluster {name} is unknown: pass --endpoint, or save it with `podium kubeconfig \
-                 --merge --name {name} --endpoint ADDRESS`",
-                name
-            ).to_string()));
+            return Err(self.explain_missing_address());
         }
         let servers = servers::resolve(&urls)?;
         let token = credentials.token().to_vec();
@@ -211,11 +235,11 @@ impl SecretsDir {
         let discovery =
             progress::during(api::WAITING, || servers::race(&servers, 0, discover_authority));
         let (server_index, authority) =
-            discovery.with_context(|| api::describe_unreachable(name))?;
+            discovery.with_context(|| api::describe_unreachable(&self.describe()))?;
         // Put the responding server first, because kubectl uses only that one.
         urls.rotate_left(server_index);
         let mut context = Context {
-            name: name.to_owned(),
+            name: self.name().to_owned(),
             cluster: json!({"certificate-authority-data": kubeconfig::data(&authority)}),
             user: kubeconfig::user(&credentials.certificate_pem()?, &credentials.key_pem()?),
             namespace: None,
@@ -226,7 +250,7 @@ impl SecretsDir {
             context.cluster["tls-server-name"] = json!(COMMON_NAME);
         }
         context.set_servers(&urls);
-        Api::new(context)
+        Api::with_description(context, self.describe())
     }
 
     pub(crate) fn folder(&self, dir: &Path) -> PathBuf {

@@ -108,7 +108,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     // The recovery has succeeded even if this fails, and `podium why` reports the volumes too.
     let volumes: Vec<ReplicatedVolume> = api.items_as(VOLUMES).unwrap_or_default();
     let summary = format!(
-        "The cluster accepts writes again after {seconds:.0} s. Once the nodes {lost} are NotReady, usually within a minute, `podium why` shows what still waits for them.{}{}",
+        "The cluster accepts writes again after {seconds:.0} s. Once the nodes {lost} are NotReady, usually within a minute, `podium why` shows what still waits for them. \
+         {survivor} is now the only voter, so the cluster stops if it fails, until `podium cluster voters` lists three voters again.{}{}",
         describe_kubeconfig_update(&api, &report),
         describe_closed_volumes(&volumes, &options.lost)
     );

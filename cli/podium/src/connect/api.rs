@@ -45,6 +45,8 @@ const IDLE_LIMIT: Duration = Duration::from_millis(500);
 /// An API client for one cluster.
 pub(crate) struct Api {
     context: Context,
+    /// How messages refer to the cluster, such as `cluster shed`.
+    description: String,
     servers: Vec<Server>,
     /// Index of the server to try first.
     current: AtomicUsize,
@@ -76,17 +78,24 @@ pub(crate) struct Status {
 
 /// The API server has given up on a request, as when the cluster has just lost its quorum.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}; a change may have been applied, and `podium why` shows the cluster's state")]
+#[error("{0}; if this was a change, it may have been applied. `podium why` shows the cluster's state")]
 struct ServerTimeout(String);
 
 impl Api {
     /// Loads the credentials without sending a request.
     pub(crate) fn new(context: Context) -> anyhow::Result<Self> {
+        let description = format!("cluster {}", context.name);
+        Self::with_description(context, description)
+    }
+
+    /// Like [`Self::new`], for a cluster that messages refer to as `description`.
+    pub(super) fn with_description(context: Context, description: String) -> anyhow::Result<Self> {
         let servers = servers::resolve(&context.servers())
-            .with_context(|| describe_unreachable(&context.name))?;
+            .with_context(|| describe_unreachable(&description))?;
         let login = Mutex::new(ClientAuth::load(&context)?);
         Ok(Self {
             context,
+            description,
             servers,
             current: AtomicUsize::new(0),
             login,
@@ -120,7 +129,8 @@ impl Api {
         self.servers
             .iter()
             .map(|server| {
-                Ok(Self { servers: vec![server.clone()], ..Self::new(self.context.clone())? })
+                let copy = Self::with_description(self.context.clone(), self.description.clone())?;
+                Ok(Self { servers: vec![server.clone()], ..copy })
             })
             .collect()
     }
@@ -257,7 +267,7 @@ impl Api {
             None => servers::race(&self.servers, self.current.load(Ordering::Relaxed), connect),
         };
         let (index, mut session) =
-            connection.with_context(|| describe_unreachable(&self.context.name))?;
+            connection.with_context(|| describe_unreachable(&self.description))?;
         self.current.store(index, Ordering::Relaxed);
         session.limit(timeout, RESPONSE_BYTES_MAX)?;
         let request = head.build(&self.servers[index], token.as_deref())?;
@@ -321,16 +331,16 @@ impl Api {
     pub(super) fn explain_disconnect(&self, advice: &str, error: &anyhow::Error) -> anyhow::Error {
         if servers::is_certificate_refused(error) {
             return ExitReason::Denied.because(format!(
-                "authentication failed: cluster {} refuses your key or certificate, which may have been revoked; ask an \
+                "authentication failed: {} refuses your key or certificate, which may have been revoked; ask an \
                  administrator for a new kubeconfig. A machine that has missed `podium key rotate admin` needs the previous \
                  key: copy the credentials directory, rename admin.key.old to admin.key there, and pass --credentials",
-                self.context.name
+                self.description
             ));
         }
-        let name = &self.context.name;
+        let cluster = &self.description;
         let cause = servers::describe_error(error);
         ExitReason::Unreachable
-            .because(format!("cluster {name} did not respond ({cause}); {advice}. {DIRECT_HINT}"))
+            .because(format!("{cluster} did not respond ({cause}); {advice}. {DIRECT_HINT}"))
     }
 }
 
@@ -387,8 +397,8 @@ pub(crate) fn escaped(value: &str) -> String {
 }
 
 /// Returns the error message for a cluster without a responsive server.
-pub(super) fn describe_unreachable(name: &str) -> String {
-    format!("cannot reach cluster {name} (try another machine with --endpoint; {DIRECT_HINT})")
+pub(super) fn describe_unreachable(cluster: &str) -> String {
+    format!("cannot reach {cluster} (try another machine with --endpoint; {DIRECT_HINT})")
 }
 
 #[cfg(test)]

@@ -1,9 +1,12 @@
 //! Tests of cluster selection, authentication and connection exit codes.
 
-use std::io::{self, Read as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
 
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
 use crate::fixture::{CommandOutput, DEAD, Fixture, user};
@@ -138,6 +141,43 @@ fn start_failing_proxy(server: &str, limit: u64) -> String {
     url
 }
 
+/// Starts an HTTPS server that answers one request with each of these codes. Returns a kubeconfig option for it.
+fn start_scripted_server(world: &Fixture, codes: &'static [u16]) -> String {
+    let identity = rcgen::generate_simple_self_signed([]).expect("a certificate");
+    let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("TLS versions")
+        .with_no_client_auth()
+        .with_single_cert(vec![identity.cert.der().clone()], key.into());
+    let config = Arc::new(config.expect("a config"));
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("https://{}", listener.local_addr().expect("bound"));
+    std::thread::spawn(move || {
+        for (number, (code, socket)) in (1..).zip(codes.iter().zip(listener.incoming())) {
+            let connection = ServerConnection::new(Arc::clone(&config)).expect("TLS");
+            let mut stream = BufReader::new(StreamOwned::new(connection, socket.expect("a client")));
+            let _ = (&mut stream).lines().map_while(Result::ok).find(String::is_empty);
+            let body = json!({"message": format!("response {number}")}).to_string();
+            let head = format!("HTTP/1.1 {code} Error\r\ncontent-length: {}", body.len());
+            write!(stream.get_mut(), "{head}\r\n\r\n{body}").expect("a response");
+            stream.get_mut().flush().expect("a response");
+        }
+    });
+    let cluster = json!({"server": url, "certificate-authority-data": null, "insecure-skip-tls-verify": true});
+    world.kubeconfig(&cluster, &json!({"token": "any"}))
+}
+
+#[test]
+fn read_is_repeated_once_after_a_timeout_in_the_server() {
+    let world = Fixture::new();
+    let run = |codes| world.run(&format!("voters {}", start_scripted_server(&world, codes)));
+    run(&[504, 403]).fails(4, "response 2");
+    run(&[504, 504, 403]).fails(1, "response 2; if this was a change, it may have been applied");
+    run(&[500, 403]).fails(1, "response 1");
+}
+
 #[test]
 fn interrupted_upload_advises_repeating_the_command() {
     let world = Fixture::new();
@@ -165,6 +205,22 @@ fn local_commands_reject_remote_clusters_and_keep_their_keys() {
     let key = std::fs::metadata(world.path("work").join(key.as_str().expect("a path")));
     assert_eq!(key.expect("still there").permissions().mode() & 0o777, 0o600);
     world.run("voters --name shed").fails(3, "pass --endpoint");
+}
+
+#[test]
+fn errors_name_the_credentials_directory_of_a_cluster_without_a_name() {
+    let world = Fixture::new();
+    world.run("cluster new --name shed").ok();
+    let folder = "--credentials .podium/clusters/shed";
+    let cluster = "the cluster of .podium/clusters/shed";
+    world
+        .run(&format!("voters {folder} --endpoint {DEAD}"))
+        .fails(3, &format!("cannot reach {cluster}"));
+    world
+        .run(&format!("voters {folder} --name shed --endpoint {DEAD}"))
+        .fails(3, "cannot reach cluster shed");
+    world.run(&format!("voters {folder}")).fails(3, &format!("address of {cluster} is unknown"));
+    world.run("voters --credentials missing").fails(3, "--credentials: no credentials found");
 }
 
 #[test]
