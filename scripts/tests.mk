@@ -115,9 +115,7 @@ OUTSIDE_TESTS = $(OUTSIDE_TESTS_$(CRATE))
 CRATE_TESTS = package(=$(CRATE))$(foreach id,$(OUTSIDE_TESTS), + (binary_id(=$(id)) - test(/^nginx::/)))
 # The routing tests bind port 80, which a user namespace allows without root.
 NEEDS_NAMESPACE = $(filter podium-gateway::routing,$(OUTSIDE_TESTS))
-# One pure crate is tested against the kernel's firewall, which refuses Podium's table in a user namespace.
-NEEDS_ROOT = $(or $(if $(IS_PURE),,yes),$(filter podium-network-policy-rules,$(CRATE)))
-CRATE_PRIVILEGES = $(if $(NEEDS_ROOT),root,$(if $(NEEDS_NAMESPACE),namespace,user))
+CRATE_PRIVILEGES = $(if $(IS_PURE),$(if $(NEEDS_NAMESPACE),namespace,user),root)
 
 test-crate: $(if $(IS_PURE),,test-deps) xtask
 	$(if $(NEEDS_NAMESPACE),$(call install,iproute2))

@@ -78,7 +78,9 @@ pub(crate) struct Status {
 
 /// The API server has given up on a request, as when the cluster has just lost its quorum.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}; if this was a change, it may have been applied. `podium why` shows the cluster's state")]
+#[error(
+    "{0}; if this was a change, it may have been applied. `podium why` shows the cluster's state"
+)]
 struct ServerTimeout(String);
 
 impl Api {

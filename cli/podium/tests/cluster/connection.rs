@@ -157,7 +157,8 @@ fn start_scripted_server(world: &Fixture, codes: &'static [u16]) -> String {
     std::thread::spawn(move || {
         for (number, (code, socket)) in (1..).zip(codes.iter().zip(listener.incoming())) {
             let connection = ServerConnection::new(Arc::clone(&config)).expect("TLS");
-            let mut stream = BufReader::new(StreamOwned::new(connection, socket.expect("a client")));
+            let mut stream =
+                BufReader::new(StreamOwned::new(connection, socket.expect("a client")));
             let _ = (&mut stream).lines().map_while(Result::ok).find(String::is_empty);
             let body = json!({"message": format!("response {number}")}).to_string();
             let head = format!("HTTP/1.1 {code} Error\r\ncontent-length: {}", body.len());

@@ -146,6 +146,8 @@ mod tests {
             assert!(needs_signature("new", "old"), "{damaged:?}");
             assert!(needs_signature("new", "old"), "the loss stays known");
         }
+        let record = fs::read_to_string(&path).expect("the record");
+        assert!(record.ends_with("\nold\nold unknown"), "later releases must read this: {record}");
         assert!(!needs_signature("next", "new"), "the running image was recorded again");
 
         fs::remove_file(&path).expect("the record");

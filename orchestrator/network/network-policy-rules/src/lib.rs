@@ -9,8 +9,8 @@
 //! that those rules refer to. When another node's pods change, only that node's PodRoster (the object that lists its
 //! pods' labels and addresses) is re-evaluated.
 //!
-//! Policy semantics are in `podium-network-policy`, and `podium-node` watches the store. This crate's tests cover the
-//! path from API object to packet.
+//! Policy semantics are in `podium-network-policy`, and `podium-node` watches the store. This crate's tests compare
+//! the rules with a reference model, and those of `podium-node-network` load them into the kernel and send packets.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -119,7 +119,7 @@ const CAMPAIGNS: [Suite; 40] = [
         round: 500,
         share: 1,
         program: Program::Tests(
-            "binary_id(podium-network-policy-rules::packets)",
+            "binary_id(podium-node-network::packets)",
             Variable::Cases("PODIUM_MATRICES"),
         ),
     },

@@ -1,5 +1,5 @@
 //! End-to-end NetworkPolicy test across two nodes, from the API to both kernels. Rule semantics are tested in
-//! `podium-network-policy-rules`.
+//! `podium-network-policy-rules` and `podium-node-network`.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario, project};

@@ -1,7 +1,7 @@
 //! Randomized NetworkPolicy test on a voter and a worker: TCP connectivity between all pairs of six pods, over IPv4 and IPv6, is compared
 //! with a model. The worker learns the voter's pods only from their PodRoster.
 
-#[path = "../../../../../orchestrator/network/network-policy-rules/tests/packets/model.rs"]
+#[path = "../../../../../orchestrator/network/network-policy-rules/tests/rules/model.rs"]
 mod model;
 
 use std::collections::BTreeSet;

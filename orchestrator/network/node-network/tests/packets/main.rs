@@ -4,6 +4,7 @@ mod built_in_matrix;
 mod changes;
 mod lan;
 mod matrix;
+#[path = "../../../network-policy-rules/tests/rules/model.rs"]
 mod model;
 #[allow(dead_code, reason = "the data path's own tests use the rest")]
 #[path = "../../../../../netstack/dataplane/tests/kernel/namespace.rs"]

@@ -1,5 +1,6 @@
 //! NetworkPolicy reference model: seeded random policies, evaluated according to the Kubernetes documentation. It uses
-//! no Podium code, because it is the oracle for tests in network namespaces and on machines.
+//! no Podium code, because it is the oracle for the compiled rules, and for tests in network namespaces and on
+//! machines.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
