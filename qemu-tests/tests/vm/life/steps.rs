@@ -168,8 +168,14 @@ fn remove(owner: &mut Owner, machine: u16) -> anyhow::Result<()> {
         let advice =
             list_commands(&reply.text).into_iter().find(|it| it.starts_with("volume move"));
         let advice = advice.with_context(|| reply.text.clone())?;
-        let advice =
-            advice.replace("CLAIM", CLAIMS).replace("NAME", &machine_name(owner.machines[0]));
+        let destination = machine_name(owner.machines[0]);
+        let fill_in = |word| match word {
+            "CLAIM" => CLAIMS,
+            "NAMESPACE" => "default",
+            "NAME" => &destination,
+            _ => word,
+        };
+        let advice = advice.split(' ').map(fill_in).collect::<Vec<_>>().join(" ");
         owner.run(&format!("{advice} --yes"))?;
         owner.run(&command)?;
     }
