@@ -205,7 +205,8 @@ fn reinstall(owner: &mut Owner, machine: u16) -> anyhow::Result<()> {
             break reply;
         }
         ensure!(started.elapsed() < WAIT_TIMEOUT, "podium {command}: {}", reply.text);
-        if list_commands(&reply.text).contains(&"cluster recover") {
+        // A learner adds `--endpoint`.
+        if list_commands(&reply.text).iter().any(|it| it.starts_with("cluster recover")) {
             println!("  podium cluster recover: {}", owner.recover()?.is_success);
         }
     };
