@@ -109,7 +109,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let volumes: Vec<ReplicatedVolume> = api.items_as(VOLUMES).unwrap_or_default();
     let summary = format!(
         "The cluster accepts writes again after {seconds:.0} s. Once the nodes {lost} are NotReady, usually within a minute, `podium why` shows what still waits for them. \
-         {survivor} is now the only voter, so the cluster stops if it fails, until `podium cluster voters` lists three voters again.{}{}",
+         {survivor} is now the only voter, and a single point of failure until `podium cluster voters` lists three voters.{}{}",
         describe_kubeconfig_update(&api, &report),
         describe_closed_volumes(&volumes, &options.lost)
     );
