@@ -297,6 +297,20 @@ async fn leadership_can_be_transferred() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_to_a_dead_voter_ends_in_an_election() {
+    let mut cluster = Cluster::start(3, LogLimits::default()).await;
+    let leader = cluster.leader().await;
+    let dead = cluster.follower().await.status().member;
+    let before = write(&leader, "/a", "1").await;
+    let term = leader.standing().term;
+    cluster.power_off(dead).await;
+
+    leader.transfer_leadership(dead).await.unwrap();
+    eventually("the term has ended", || leader.standing().term > term).await;
+    assert!(write(&cluster.leader().await, "/a", "2").await > before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn split_first_election_ends_without_an_election_timeout() {
     let (network, disks, stores, log) = Default::default();
     let mut cluster = Cluster { network, disks, stores, log };

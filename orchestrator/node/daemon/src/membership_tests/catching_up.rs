@@ -36,12 +36,29 @@ impl TestCluster {
             let voters = roll.membership.voters.iter().flatten().copied();
             MemberChange::SetVoters(voters.chain([id]).collect())
         });
+        self.transfer_leadership(at, id);
+    }
+
+    /// Requests one transfer per term. The target holds each request until it has the leader's whole log, so more
+    /// requests would fill its connection and keep that log from arriving.
+    fn transfer_leadership(&self, at: usize, id: MemberId) {
         let begun = Instant::now();
-        while self.leader() != at {
+        loop {
             let leader = self.leader();
-            let store = &self.node(leader).cluster.store;
-            let result = self.runtime(leader).block_on(store.transfer_leadership(id));
-            assert!(begun.elapsed() < DEADLINE, "{result:?}: {}", self.describe());
+            if leader == at {
+                return;
+            }
+            assert!(begun.elapsed() < DEADLINE, "n{} does not lead: {}", at + 1, self.describe());
+            let store = Arc::clone(&self.node(leader).cluster.store);
+            let before = store.standing();
+            if !before.leads {
+                continue;
+            }
+            self.run_on(leader, async move {
+                store.transfer_leadership(id).await.expect("the store runs");
+                // If the transfer fails, the leader steps down after an election timeout.
+                store.standing_other_than(before).await;
+            });
         }
     }
 
