@@ -46,7 +46,7 @@ pub(crate) const CASES: [Case; 15] = [
         name: "wrong-image",
         reason: "ImageNotFound",
         cause: &["10.77.0.1:5000/library/busybox:1.53"],
-        next: &["kubectl set image"],
+        next: &["Correct the name or the tag of the image"],
         inject: |stage| stage.deploy(1, |pod| image(pod, "10.77.0.1:5000/library/busybox:1.53")),
         heal: |stage| stage.kubectl("set image deployment/web main=busybox"),
         ..WORKLOAD
