@@ -81,7 +81,9 @@ pub(crate) fn complete_recovery(rig: &mut Rig, advice: &Advice) -> anyhow::Resul
     // The survivor refuses until it has noticed that there is no leader.
     let report = rig.until("the report", |rig| rig.follow(advice).map(Some))?;
     let recovery = Advice::parse(&format!("podium {}", find_command(&report, "cluster recover")?))?;
-    rig.follow(&recovery.with(&["--yes"]))
+    let summary = rig.follow(&recovery.with(&["--yes"]))?;
+    ensure!(summary.contains("is now the only voter, and a single point of failure"), "{summary}");
+    Ok(summary)
 }
 
 /// Returns the arguments of the `podium` command that starts with `start` in a message.
