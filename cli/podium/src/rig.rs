@@ -16,7 +16,7 @@ pub(crate) mod disk;
 mod down;
 pub(crate) mod fault;
 mod file;
-mod forward;
+pub(crate) mod forward;
 pub(crate) mod hardware;
 mod invocation;
 mod list;

@@ -65,6 +65,7 @@ fn rig_file_describes_a_cluster_and_up_reports_what_fails() -> anyhow::Result<()
     let output = project.run(&format!("{STORE}; mkdir out; buildah pull -q oci-archive:site.tar >&2; podium up -f rig/rig.yaml -o json"))?;
     check_cluster(&project, &serde_json::from_str(&output)?)?;
     check_udp(&project)?;
+    check_direct_connection(&project)?;
     check_restart(&project)?;
     project.run("podium down --force")?;
     check_failures(&project)?;
@@ -102,6 +103,17 @@ fn check_udp(project: &Project) -> anyhow::Result<()> {
         ensure!(started.elapsed() < WAIT_TIMEOUT, "no reply by UDP");
     }
     ensure!(&reply == b"pong\n");
+    Ok(())
+}
+
+/// The host has no route to the addresses that `podium status` shows.
+fn check_direct_connection(project: &Project) -> anyhow::Result<()> {
+    let status = project.run("podium machine status 10.77.0.11")?;
+    ensure!(status.starts_with("n2, Podium "), "{status}");
+    let config = project.run("podium machine config 10.77.0.10 --direct --name demo")?;
+    ensure!(config.contains("cluster:"), "{config}");
+    let forward = "podium local forward 0:10.77.0.10:6445";
+    ensure!(project.run(forward)? == project.run(forward)?, "each request opens another port");
     Ok(())
 }
 

@@ -23,7 +23,7 @@ use crate::cluster::socket;
 use crate::connect::ClusterArgs;
 use crate::connect::admin_credentials::AdminCredentials;
 use crate::connect::api::DIRECT_HINT;
-use crate::progress;
+use crate::{progress, rig};
 
 /// Timeout for connecting. It is well below the time after which a machine reverts an unconfirmed config.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -58,13 +58,15 @@ impl DirectArgs {
         let address = socket::<PORT>(address)
             .map_err(|error| ExitReason::Usage.because(format!("--direct: {address}: {error}")))?;
         let credentials = AdminCredentials::find(dir, cluster, config_file)?;
-        DirectMachine::new(address, credentials, self.fingerprint.clone()).map(Some)
+        DirectMachine::new(dir, cluster, address, credentials, self.fingerprint.clone()).map(Some)
     }
 }
 
 /// A client for one machine.
 pub(crate) struct DirectMachine {
     pub(super) address: SocketAddr,
+    /// The port of this host that leads to `address`, for a machine of a local cluster.
+    forwarded_port: Option<SocketAddr>,
     credentials: AdminCredentials,
     /// The fingerprint from the command line.
     expected_fingerprint: Option<String>,
@@ -75,6 +77,8 @@ pub(crate) struct DirectMachine {
 
 impl DirectMachine {
     pub(super) fn new(
+        dir: &Path,
+        cluster: &ClusterArgs,
         address: SocketAddr,
         credentials: AdminCredentials,
         expected_fingerprint: Option<String>,
@@ -84,9 +88,14 @@ impl DirectMachine {
                 "no admin key was found: select the cluster with --name, --credentials or --context",
             ));
         }
+        let forwarded_port = match cluster.rig(dir) {
+            Some(local_cluster) => rig::forward::open_to_machine(&local_cluster, address)?,
+            None => None,
+        };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Self {
             address,
+            forwarded_port,
             credentials,
             expected_fingerprint,
             fingerprint: OnceCell::new(),
@@ -175,8 +184,9 @@ impl DirectMachine {
     }
 
     async fn open_session(&self, key: &NodeKey) -> anyhow::Result<(Session, MaintenanceResponse)> {
+        let destination = self.forwarded_port.unwrap_or(self.address);
         let mut session =
-            MaintenanceEndpoint::with_key(key)?.connect_unverified(self.address).await?;
+            MaintenanceEndpoint::with_key(key)?.connect_unverified(destination).await?;
         frame::send(&mut session.stream, &MaintenanceRequest::Repair, TIMEOUT).await?;
         let response = frame::receive(&mut session.stream, RESPONSE_BYTES_MAX, TIMEOUT).await?;
         Ok((session, response))

@@ -29,7 +29,9 @@ pub(crate) struct Options {
 
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let credentials = AdminCredentials::find(dir, &options.cluster, None)?;
-    let machine = DirectMachine::new(options.address, credentials, options.fingerprint.clone())?;
+    let fingerprint = options.fingerprint.clone();
+    let machine =
+        DirectMachine::new(dir, &options.cluster, options.address, credentials, fingerprint)?;
     let status: RepairStatus = machine.call(&RepairRequest::Status)?;
     let mut value = json!(status);
     value["fingerprint"] = json!(machine.fingerprint());

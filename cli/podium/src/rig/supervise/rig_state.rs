@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use podium_local_cluster::Capture;
 use podium_local_cluster::Cluster;
 use podium_local_cluster::Snapshot;
+use podium_local_cluster::cluster::port_forward::PortForward;
 use podium_local_cluster::console::Console;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::{LinkEnd, describe, machine_name};
@@ -28,6 +29,8 @@ pub(super) struct RigState {
     expected_on: BTreeSet<u16>,
     captures: BTreeMap<u64, Capture>,
     next_capture: u64,
+    /// The forwards that were requested from any free port.
+    free_port_forwards: Vec<(PortForward, OpenPort)>,
 }
 
 struct ConsoleState {
@@ -45,7 +48,14 @@ impl RigState {
             boots: machine.boots(),
         };
         let machines = cluster.machines().iter().map(open_console).collect();
-        Self { cluster, machines, expected_on, captures: BTreeMap::new(), next_capture: 1 }
+        Self {
+            cluster,
+            machines,
+            expected_on,
+            captures: BTreeMap::new(),
+            next_capture: 1,
+            free_port_forwards: Vec::new(),
+        }
     }
 
     /// Reads the new console lines of each machine, and returns the progress messages with the machine's index. A
@@ -94,7 +104,7 @@ impl RigState {
         match request {
             Request::Status => Ok(Event::Status(self.status())),
             Request::Fault(fault) => self.inject(&fault).map(|()| Event::Done),
-            Request::Forward(ports) => OpenPort::open(&self.cluster, ports).map(Event::Forwarded),
+            Request::Forward(ports) => self.forward(ports).map(Event::Forwarded),
             Request::Save { folder } => {
                 Snapshot::save(&mut self.cluster, &folder).map(|_| Event::Done)
             }
@@ -140,6 +150,19 @@ impl RigState {
         let mut file = std::io::BufWriter::new(std::fs::File::create(out).with_context(context)?);
         capture.write_pcap(&mut file).and_then(|()| file.flush()).with_context(context)?;
         Ok(Event::Captured { frames: capture.frames().len(), missed: capture.missed() })
+    }
+
+    /// Opens a port. Ports stay open until the cluster stops, so a repeated request for any free port gets the same one.
+    fn forward(&mut self, ports: PortForward) -> anyhow::Result<OpenPort> {
+        let earlier = self.free_port_forwards.iter().find(|(requested, _)| *requested == ports);
+        if let Some((_, port)) = earlier {
+            return Ok(port.clone());
+        }
+        let port = OpenPort::open(&self.cluster, ports)?;
+        if ports.host == 0 {
+            self.free_port_forwards.push((ports, port.clone()));
+        }
+        Ok(port)
     }
 
     fn status(&mut self) -> RigStatus {
