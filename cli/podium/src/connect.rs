@@ -34,6 +34,7 @@ mod upload;
 
 pub(crate) use api::Api;
 pub(crate) use servers::PORT;
+pub(crate) use upload::UploadProgress;
 
 pub(crate) const HEADING: &str = "Cluster selection";
 /// A DNS name in every API server's certificate.

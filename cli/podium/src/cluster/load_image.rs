@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use super::objects::{MACHINES, Machine, list_machines};
 use crate::connect::api::{self, escaped};
-use crate::connect::{Api, ClusterArgs};
+use crate::connect::{Api, ClusterArgs, UploadProgress};
 use crate::{output, progress};
 
 mod local_store;
@@ -217,8 +217,10 @@ impl Archives {
             let own_name =
                 if let Source::Stored(image, _) = source { Some(image.as_str()) } else { None };
             let new_name = new_name.or(own_name);
-            let send_to =
-                |machine: &str| upload(api, &format_path(machine, new_name), &files[machine]);
+            let upload_progress = UploadProgress::default();
+            let send_to = |machine: &str| {
+                upload(api, &format_path(machine, new_name), &files[machine], &upload_progress)
+            };
             let send = || request_all(machines, send_to);
             let sent = progress::during(&format!("uploading {name}"), send);
             responses.extend(sent.with_context(|| name.clone())?);
@@ -365,8 +367,13 @@ fn request_all<T: Send>(
 }
 
 /// Uploads an image archive to a machine's API `path`, and returns the images that the machine has loaded from it.
-fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<LoadedImages> {
-    let response = api.upload(path, file, RESPONSE_TIMEOUT)?;
+fn upload(
+    api: &Api,
+    path: &str,
+    file: &File,
+    upload_progress: &UploadProgress,
+) -> anyhow::Result<LoadedImages> {
+    let response = api.upload(path, file, RESPONSE_TIMEOUT, upload_progress)?;
     api::decode(&api::json(&response)?)
 }
 

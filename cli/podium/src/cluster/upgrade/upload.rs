@@ -15,8 +15,8 @@ use serde::Deserialize;
 use super::super::objects::{MACHINES, Machine, find_leader};
 use super::target::{self, ByArchitecture, Image, Release};
 use super::{POLL_INTERVAL, findings};
-use crate::connect::Api;
 use crate::connect::api::{self, escaped};
+use crate::connect::{Api, UploadProgress};
 use crate::image::read_head;
 use crate::progress;
 
@@ -143,7 +143,7 @@ fn choose_receiver(machines: &[Machine], leader: &str) -> Option<String> {
 fn upload(api: &Api, machine: &str, file: &Path, query: &str) -> anyhow::Result<()> {
     let image = File::open(file).with_context(|| file.display().to_string())?;
     let path = format!("{MACHINES}/{machine}/image?{query}");
-    let response = api.upload(&path, &image, IMAGE_TIMEOUT)?;
+    let response = api.upload(&path, &image, IMAGE_TIMEOUT, &UploadProgress::default())?;
     check_upload_response(machine, &response)
 }
 
