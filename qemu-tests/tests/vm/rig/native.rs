@@ -50,6 +50,26 @@ spec:
     command: [sh, -c, 'while :; do echo pong | netcat -u -l -W 2 5353; done']
     ports: [{containerPort: 5353, hostPort: 5353, protocol: UDP}]
 ";
+/// Without the probe, the pod would be ready for as long as its command runs.
+const FAILING_POD: &str = "apiVersion: v1
+kind: Pod
+metadata: {name: check}
+spec:
+  restartPolicy: Never
+  containers:
+  - {name: a, image: 'nowhere.invalid/site:1', command: ['false'], readinessProbe: {tcpSocket: {port: 80}}}
+";
+/// Its pod may be ready for a moment, which does not end the wait for a Job.
+const FAILING_JOB: &str = "apiVersion: batch/v1
+kind: Job
+metadata: {name: migrate}
+spec:
+  backoffLimit: 0
+  template:
+    spec:
+      restartPolicy: Never
+      containers: [{name: a, image: 'nowhere.invalid/site:1', command: [sh, -c, 'sleep 1; false']}]
+";
 /// Gives buildah a store in the project.
 const STORE: &str = r#"printf '[storage]\ndriver="vfs"\ngraphroot="%s/store"\nrunroot="%s/run"\n' "$PWD" "$PWD" >storage.conf
     export CONTAINERS_STORAGE_CONF=$PWD/storage.conf"#;
@@ -148,12 +168,13 @@ fn check_failures(project: &Project) -> anyhow::Result<()> {
     refused(project.run("podium up --load missing.tar"), "is up already")?;
     project.run("kubectl get node n2; podium down --force")?;
 
-    project.write(
-        "job.yaml",
-        "{apiVersion: v1, kind: Pod, metadata: {name: check}, spec: {restartPolicy: Never, containers: [{name: a, image: 'nowhere.invalid/site:1', command: ['false']}]}}",
-    )?;
-    refused(project.run("podium up --load site.tar --apply job.yaml"), "pod/check has failed")?;
-    project.run("podium down --force")?;
+    for (manifest, failure) in
+        [(FAILING_POD, "pod/check has failed"), (FAILING_JOB, "job/migrate has failed")]
+    {
+        project.write("failing.yaml", manifest)?;
+        refused(project.run("podium up --load site.tar --apply failing.yaml"), failure)?;
+        project.run("podium down --force")?;
+    }
 
     refused(project.run("podium up --nodes 1 --load site.tar"), "there is no n2")?;
     refused(
