@@ -13,6 +13,8 @@ use crate::usage::Usage;
 const NAMES_MAX: usize = 40;
 /// The boot phase that loads the config's modules and sets their sysctls.
 const TUNING_PHASE: &str = "tuning";
+/// The kernel parameter with the modules that the kernel refuses to load.
+const BLACKLIST_PARAMETER: &str = "module_blacklist";
 
 /// A part of the running image that another image lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +22,7 @@ pub(crate) struct Loss {
     kind: LossKind,
     /// A module, a firmware's driver, a runtime's handler or a parameter's name.
     subject: String,
-    /// The firmware files or the parameter's text. Empty for other kinds.
+    /// The firmware files, the lost parameter, or the parameter that blacklists the module. Otherwise empty.
     details: Vec<String>,
     /// A description of what depends on it, if anything does.
     user: Option<String>,
@@ -64,17 +66,28 @@ pub(crate) fn find(running: &Manifest, next: &Manifest, usage: &Usage) -> Vec<Lo
 }
 
 fn find_modules(running: &Manifest, next: &Manifest, usage: &Usage) -> Vec<Loss> {
-    // The kernel treats dashes and underscores in module names as equal.
-    let list_names = |manifest: &Manifest| -> BTreeSet<String> {
-        manifest.drivers.iter().map(|name| name.replace('-', "_")).collect()
-    };
     let to_loss = |name: &String| Loss {
         kind: LossKind::Module,
         subject: name.clone(),
-        details: Vec::new(),
+        details: find_blacklisting_parameter(next, name).into_iter().cloned().collect(),
         user: usage.modules.get(name).cloned(),
     };
-    list_names(running).difference(&list_names(next)).map(to_loss).collect()
+    list_loadable_modules(running).difference(&list_loadable_modules(next)).map(to_loss).collect()
+}
+
+fn list_loadable_modules(manifest: &Manifest) -> BTreeSet<String> {
+    // The kernel treats dashes and underscores in module names as equal.
+    let names = manifest.drivers.iter().map(|name| name.replace('-', "_"));
+    names.filter(|name| find_blacklisting_parameter(manifest, name).is_none()).collect()
+}
+
+/// Returns the kernel parameter that blacklists `module`. The kernel keeps only the last such parameter, and compares
+/// its entries exactly with the module's name, which has underscores.
+fn find_blacklisting_parameter<'a>(manifest: &'a Manifest, module: &str) -> Option<&'a String> {
+    let parameters = &manifest.record.as_ref()?.parameters;
+    let parameter = parameters.iter().rfind(|text| parameter_name(text) == BLACKLIST_PARAMETER)?;
+    let (_, blacklist) = parameter.split_once('=')?;
+    blacklist.split(',').any(|name| name == module).then_some(parameter)
 }
 
 /// The kernel does not report which files a driver has loaded, so all those of a driver in use count as used. The

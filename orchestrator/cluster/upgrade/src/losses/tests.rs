@@ -66,6 +66,32 @@ fn image_without_a_record_is_compared_by_its_modules() {
 }
 
 #[test]
+fn blacklisted_module_is_lost() {
+    let compare = |running: &[&str], next: &[&str]| -> Vec<String> {
+        let build = |parameters| manifest("dm-crypt i915", json!({"parameters": parameters}));
+        find_modules(&build(running), &build(next), &usage()).iter().map(Loss::describe).collect()
+    };
+    assert_eq!(
+        compare(&[], &["module-blacklist=dm_crypt,i915"]),
+        [
+            "module/dm_crypt (module-blacklist=dm_crypt,i915)",
+            "module/i915 (module-blacklist=dm_crypt,i915; used by the device 0000:00:02.0)",
+        ]
+    );
+    let blacklist = "module_blacklist=i915";
+    assert_eq!(compare(&[blacklist], &[blacklist]), [""; 0]);
+    // The kernel still loads the modules with each of these.
+    for next in [
+        &["module_blacklist=i91,dm-crypt"][..],
+        &["module_blacklist"],
+        &["modprobe.blacklist=i915"],
+        &[blacklist, "module_blacklist=nouveau"],
+    ] {
+        assert_eq!(compare(&[], next), [""; 0], "{next:?}");
+    }
+}
+
+#[test]
 fn long_list_of_unused_modules_is_abbreviated() {
     let drivers: String = (100..400).map(|number| format!("m{number} ")).collect();
     let running = manifest(&(drivers + "tcp_bbr"), json!({}));
