@@ -40,7 +40,8 @@ pub(crate) fn check_quorum(cache: &ObjectCache<'_>) -> Option<Trouble> {
     let next = match find_upgrading_voter(cache) {
         Some(name) => remedy!(
             "Wait for {name}, which has rebooted into a new image. If that image fails three times, {name} boots the \
-             previous one by itself, which can take ten minutes or more. Only if its console shows no further attempt: {next}",
+             previous one by itself. That takes about ten minutes, or 35 on an emulated machine. Do the following only if \
+             {name} has not returned by then, and its console shows no boot attempt. {next}",
             name = shell_safe(name),
             next = Remedy::from(next)
         ),
