@@ -224,7 +224,7 @@ enum BootLogError {
         "the boot number must not be positive: the latest boot is 0, the one before it -1, and so on"
     )]
     Positive,
-    #[error("boot not found: only {kept} boots of {machine} are kept")]
+    #[error("boot not found: {machine} has the logs of {kept} boots, including the current one")]
     NotKept { machine: String, kept: usize },
 }
 
