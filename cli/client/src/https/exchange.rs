@@ -66,6 +66,15 @@ impl Exchange {
         Ok(())
     }
 
+    /// After a failed [`write`](Self::write), returns the error response that has arrived, if any. A server may reject
+    /// a body and close the connection before it has read all of it (RFC 9112, 9.5).
+    pub fn take_rejection(mut self) -> Option<HttpResponse> {
+        self.session.transport.stop_sending().ok()?;
+        let head = self.session.transport.block_on(|context| self.response.as_mut().poll(context));
+        let head = head.ok().filter(|head| !head.status().is_success())?;
+        self.session.read_body(head).ok()
+    }
+
     /// Ends the body, and reads the response.
     pub fn finish(mut self) -> anyhow::Result<HttpResponse> {
         let response = self.read_head()?;

@@ -283,6 +283,21 @@ fn declined_upload_returns_the_response() {
 }
 
 #[test]
+fn rejection_is_read_after_the_server_has_closed_an_upload() {
+    let refusal = "HTTP/1.1 422 No\r\nContent-Length: 4\r\n\r\nfull";
+    for (text, expected) in [(refusal, Some((422, b"full".to_vec()))), (OK, None), ("", None)] {
+        let server = Server::start(&[&[CONTINUE, text]]);
+        let mut upload = begin_upload(&server, Some(1 << 40)).unwrap();
+        upload.write(b"one\n\n".to_vec()).unwrap();
+        // The log ends when the server has closed the connection.
+        assert_eq!(server.requests.iter().count(), 2);
+        while upload.write(vec![0; 1 << 16]).is_ok() {}
+        let rejection = upload.take_rejection().map(|response| (response.status, response.body));
+        assert_eq!(rejection, expected, "{text}");
+    }
+}
+
+#[test]
 fn upgrade_keeps_the_bytes_after_the_headers() {
     let early = "x".repeat(12_000);
     let upgrade = format!("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n{early}");

@@ -32,6 +32,8 @@ pub(super) struct Transport {
     http: Option<http1::Connection<SharedBuffers, RequestBody>>,
     buffers: SharedBuffers,
     woken: Arc<WakeFlag>,
+    /// Whether hyper's output is no longer sent.
+    is_receive_only: bool,
 }
 
 impl Transport {
@@ -39,8 +41,13 @@ impl Transport {
     pub(super) fn new(
         stream: TlsStream,
     ) -> anyhow::Result<(Self, http1::SendRequest<RequestBody>)> {
-        let mut transport =
-            Self { stream, http: None, buffers: SharedBuffers::default(), woken: Arc::default() };
+        let mut transport = Self {
+            stream,
+            http: None,
+            buffers: SharedBuffers::default(),
+            woken: Arc::default(),
+            is_receive_only: false,
+        };
         let mut handshake = pin!(http1::handshake(transport.buffers.clone()));
         let (sender, http) = transport.block_on(|context| handshake.as_mut().poll(context))?;
         transport.http = Some(http);
@@ -74,6 +81,12 @@ impl Transport {
         self.transfer()
     }
 
+    /// Stops sending, and limits reads to what has already arrived.
+    pub(super) fn stop_sending(&mut self) -> io::Result<()> {
+        self.is_receive_only = true;
+        self.stream.sock.set_nonblocking(true)
+    }
+
     fn poll_http(&mut self, context: &mut Context<'_>) {
         // hyper reports a connection's error to the response or body that it affects.
         if let Some(finished) =
@@ -93,12 +106,16 @@ impl Transport {
         if self.http.is_none() || buffers.is_at_eof {
             bail!(CLOSED);
         }
-        if !buffers.output.is_empty() {
+        if !buffers.output.is_empty() && !self.is_receive_only {
             self.stream.write_all(&std::mem::take(&mut buffers.output))?;
             return Ok(self.stream.flush()?);
         }
         let mut received = [0; READ_BYTES];
-        match self.stream.read(&mut received) {
+        let result = match self.is_receive_only {
+            true => read_without_sending(&mut self.stream, &mut received),
+            false => self.stream.read(&mut received),
+        };
+        match result {
             Ok(0) => buffers.is_at_eof = true,
             Ok(length) => buffers.input.extend(&received[..length]),
             // A missing TLS close_notify is tolerated, because hyper checks the length of the body.
@@ -125,17 +142,21 @@ impl Read for Transport {
         if !unread.is_empty() {
             return unread.read(buffer);
         }
-        // The stream's own `read` would first wait for unsent data, which a peer that is itself blocked does not take.
-        let StreamOwned { conn, sock } = &mut self.stream;
-        loop {
-            match conn.reader().read(buffer) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                result => return result,
-            }
-            conn.read_tls(sock)?;
-            conn.process_new_packets()
-                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        read_without_sending(&mut self.stream, buffer)
+    }
+}
+
+/// The stream's own `read` would first send its unsent data, which a peer that is blocked or gone does not take.
+fn read_without_sending(stream: &mut TlsStream, buffer: &mut [u8]) -> io::Result<usize> {
+    let StreamOwned { conn, sock } = stream;
+    loop {
+        match conn.reader().read(buffer) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            result => return result,
         }
+        conn.read_tls(sock)?;
+        conn.process_new_packets()
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     }
 }
 

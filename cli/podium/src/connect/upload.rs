@@ -47,7 +47,8 @@ impl UploadProgress {
 
 impl Api {
     /// Posts a file, which other threads may upload at the same time. The server can reject it, as for lack of space,
-    /// before the body is sent. An HTTP error status is returned as a response. The request must be safe to repeat.
+    /// before the whole body is sent. An HTTP error status is returned as a response. The request must be safe to
+    /// repeat.
     pub(crate) fn upload(
         &self,
         path: &str,
@@ -72,7 +73,9 @@ impl Api {
         while let length @ 1.. = file.read_at(&mut buffer, offset)? {
             offset += length as u64;
             ensure!(offset <= bytes, CHANGED);
-            upload.write(buffer[..length].to_vec()).map_err(explain)?;
+            if let Err(error) = upload.write(buffer[..length].to_vec()) {
+                return upload.take_rejection().ok_or_else(|| explain(error));
+            }
             upload_progress.add_sent(length as u64);
         }
         ensure!(offset == bytes, CHANGED);

@@ -277,12 +277,15 @@ impl VolumeSender<'_> {
         };
         let runtime = self.runtime;
         // The scope passes on a panic of the download, so that it never counts as the end of the data.
-        std::thread::scope(|scope| {
+        let sent = std::thread::scope(|scope| {
             scope.spawn(move || runtime.block_on(download));
             self.send_batches(&mut upload, volume, cursor, receiver)
-        })?;
-        send_message(&mut upload, &VolumeChunk::End)?;
-        let response = upload.finish().map_err(describe_disconnect)?;
+        });
+        let ended = sent.and_then(|()| send_message(&mut upload, &VolumeChunk::End));
+        let response = match ended {
+            Ok(()) => upload.finish().map_err(describe_disconnect)?,
+            Err(error) => upload.take_rejection().ok_or(error)?,
+        };
         api::json(&response).map(drop)
     }
 
