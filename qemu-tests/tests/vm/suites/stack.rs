@@ -88,7 +88,7 @@ impl Stack {
             let diagnosis = self.rig.kubectl.run(&["get", "pods,troubles", "-A", "-o", "wide"]);
             format!("{fault:?}\n{}", diagnosis.unwrap_or_else(|error| error.to_string()))
         })?;
-        before.check_unaffected(&Pods::list(&mut self.rig)?, fault)?;
+        before.check_unaffected(&mut self.rig, fault)?;
         println!(
             "{fault:?}: healthy after {:.0?}, with all {rows} acknowledged rows",
             began.elapsed()
