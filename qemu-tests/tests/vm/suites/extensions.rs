@@ -89,8 +89,11 @@ fn operator_survives_renewal_and_upgrades() -> anyhow::Result<()> {
     let mut rig = Rig::boot(&options)?;
     rig.cluster.registry().context("no registry")?.push(&operator)?;
     let ran = rig.run(&SCENARIOS);
+    // An operator that loses its Lease exits, and its webhooks fail until it has restarted.
+    let pods = ["get", "pods", "-n", "kettles", "-o", "wide"];
     let logs = ["logs", "-n", "kettles", "-l", "app=kettles", "--tail=40"];
-    ran.with_context(|| rig.kubectl.run(&logs).unwrap_or_default())
+    let show = |arguments: &[&str]| rig.kubectl.run(arguments).unwrap_or_default();
+    ran.with_context(|| show(&pods) + &show(&logs))
 }
 
 fn install(rig: &mut Rig, stored: &str) -> anyhow::Result<()> {
