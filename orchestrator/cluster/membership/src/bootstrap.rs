@@ -27,7 +27,7 @@ use podium_types::problem::PeerConflict;
 use podium_uplink::machine_directory;
 use podium_uplink::voters::Voters;
 use podium_uplink::worker::AnyVoter;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 use crate::forgotten::{self, ConflictTimes, Registration};
 use crate::member_poll::{self, Reply};
@@ -196,7 +196,7 @@ pub struct NodeBootstrap {
     /// Handler for join requests, set once this machine is a Raft member.
     pub join_handler: OnceLock<Arc<dyn JoinHandler>>,
     /// Handler for sessions from other nodes, once it has started.
-    pub sessions: OnceLock<Arc<dyn NodeSessions>>,
+    pub sessions: SetOnce<Arc<dyn NodeSessions>>,
 }
 
 impl NodeBootstrap {
@@ -216,7 +216,7 @@ impl NodeBootstrap {
             forgotten_peers: watch::Sender::default(),
             listing: watch::Sender::new(Listing::Listed),
             join_handler: OnceLock::new(),
-            sessions: OnceLock::new(),
+            sessions: SetOnce::new(),
         })
     }
 
@@ -634,6 +634,11 @@ impl Services for NodeBootstrap {
 
     fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            // A restarted node process accepts connections before its services have started.
+            if protocol.carries_user_requests() {
+                let limit = self.bootstrapper.config().peer_timeout;
+                let _ = tokio::time::timeout(limit, self.sessions.wait()).await;
+            }
             if let Some(sessions) = self.sessions.get() {
                 sessions.serve(protocol, session).await;
             }

@@ -128,6 +128,16 @@ pub enum ReachError {
     AnotherMachine { address: SocketAddr, found: Fingerprint },
 }
 
+impl ReachError {
+    /// Whether the machine runs, but its node process does not listen or has just exited.
+    fn is_process_down(&self) -> bool {
+        use io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
+
+        let Self::Connect { source, .. } = self else { return false };
+        matches!(source.kind(), ConnectionRefused | ConnectionReset | UnexpectedEof)
+    }
+}
+
 /// The status message (hello) that this machine currently sends to its peers.
 pub(crate) struct CurrentHello {
     hello: Hello,
@@ -351,8 +361,25 @@ impl Peers {
         response.await.map_err(|_| PeerRequestError::NoSession)?
     }
 
-    /// Opens a session to the machine with this key.
+    /// Opens a session to the machine with this key. A user's request waits for a node process that is restarting, for
+    /// as long as it would wait for a machine that does not answer.
     pub async fn open(&self, to: &[u8], protocol: Protocol) -> Result<Session, ReachError> {
+        let PeerTimeouts { connect, retry_min, .. } = self.shared.pace;
+        let started = tokio::time::Instant::now();
+        loop {
+            let error = match self.open_once(to, protocol).await {
+                Ok(session) => return Ok(session),
+                Err(error) => error,
+            };
+            let should_wait = protocol.carries_user_requests() && error.is_process_down();
+            if !should_wait || started.elapsed() >= connect {
+                return Err(error);
+            }
+            tokio::time::sleep(retry_min).await;
+        }
+    }
+
+    async fn open_once(&self, to: &[u8], protocol: Protocol) -> Result<Session, ReachError> {
         let key = Fingerprint::from_public_key(to);
         let mut addresses = self.shared.peer_addresses(&key);
         let fallback = self.fallback_addresses.lock_unpoisoned().get(&key).copied();

@@ -53,6 +53,12 @@ impl Protocol {
         matches!(self, Self::Beat | Self::Mux)
     }
 
+    /// Whether a failed session fails a user's command. The clients of the other protocols retry or fail over.
+    #[must_use]
+    pub fn carries_user_requests(self) -> bool {
+        self == Self::Streams
+    }
+
     /// In the server's order of preference.
     const ALL: [Self; 9] = [
         Self::Mux,

@@ -2,6 +2,7 @@
 //! loopback.
 
 mod catching_up;
+mod restart;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -102,6 +103,16 @@ impl TestCluster {
     /// Starts a machine.
     fn begin(&self, at: usize, problem: &watch::Sender<Option<String>>) -> StartingNode {
         let runtime = runtime();
+        let (options, discovery) = self.settings(at, problem);
+        let started = runtime.spawn(start(options, discovery, problem.clone()));
+        StartingNode { at, runtime, started }
+    }
+
+    fn settings(
+        &self,
+        at: usize,
+        problem: &watch::Sender<Option<String>>,
+    ) -> (Options, DiscoveryConfig) {
         let state = self.disks[at].path().to_owned();
         let options = Options { state, expect: self.expect, timing_factor: 1, encrypts: true };
         let address = self.address(at);
@@ -117,8 +128,7 @@ impl TestCluster {
             multicast: false,
             problem: problem.clone(),
         };
-        let started = runtime.spawn(start(options, discovery, problem.clone()));
-        StartingNode { at, runtime, started }
+        (options, discovery)
     }
 
     /// Waits until the machines have joined the cluster.

@@ -13,6 +13,7 @@ use crate::frame;
 use crate::join_credential::JoinCredential;
 
 mod large_cluster;
+mod restart;
 mod trust;
 
 const TOKEN: [u8; 16] = [7; 16];

@@ -1,0 +1,67 @@
+//! Sessions to a machine whose node process is restarting.
+
+use super::*;
+
+/// A voter that knows a machine only at a port which refuses connections.
+struct StoppedProcess {
+    voter: Node,
+    machine_key: NodeKey,
+    /// Bound, but not listening.
+    port: TcpSocket,
+}
+
+impl StoppedProcess {
+    async fn new(connect: Duration) -> Self {
+        let timeouts = PeerTimeouts { connect, ..pace() };
+        let voter = started_at(timeouts, "n1", TOKEN, (key(), Echo::default())).await;
+        let machine_key = key();
+        let address = IpAddr::from([127, 0, 0, 2]);
+        let port = TcpSocket::new_v4().expect("a socket");
+        port.bind(SocketAddr::new(address, voter.address().port())).expect("a free port");
+        voter.peers.set_fallback_addresses([(machine_key.fingerprint(), address)].into());
+        Self { voter, machine_key, port }
+    }
+
+    async fn assert_refused(&self, protocol: Protocol) {
+        let opening = self.voter.peers.open(self.machine_key.public(), protocol);
+        let opened = tokio::time::timeout(DEADLINE, opening).await.expect("in time");
+        let Err(ReachError::Connect { source, .. }) = opened else { panic!("not refused") };
+        assert_eq!(source.kind(), io::ErrorKind::ConnectionRefused);
+    }
+}
+
+#[tokio::test]
+async fn a_users_request_reaches_the_restarted_process() {
+    let StoppedProcess { voter, machine_key, port } = StoppedProcess::new(DEADLINE).await;
+    let restarted = started("n2", TOKEN, machine_key.clone(), Echo::default()).await;
+    restarted.echo.nodes.lock().expect("it").push(voter.key.public().to_vec());
+    let mut opening = Box::pin(voter.peers.open(machine_key.public(), Protocol::Streams));
+    // On loopback, the first poll completes a refused connection attempt in the kernel.
+    assert!(futures::FutureExt::now_or_never(&mut opening).is_none());
+    let listener = port.listen(8).expect("listening");
+    tokio::spawn(async move {
+        // A process that exits during the handshake resets one connection, and closes another.
+        let (reset, _) = listener.accept().await.expect("a connection");
+        reset.readable().await.expect("a ClientHello");
+        drop(reset);
+        let (mut closed, _) = listener.accept().await.expect("a connection");
+        closed.shutdown().await.expect("closed");
+        let (mut client, _) = listener.accept().await.expect("a connection");
+        let mut server = TcpStream::connect(restarted.address()).await.expect("connected");
+        let _ = copy_bidirectional(&mut client, &mut server).await;
+    });
+    let mut session = opening.await.expect("a session");
+    frame::send(&mut session.stream, &"word", DEADLINE).await.expect("sent");
+    let echoed: String = frame::receive(&mut session.stream, 64, DEADLINE).await.expect("received");
+    assert_eq!(echoed, "word");
+}
+
+#[tokio::test]
+async fn a_users_request_fails_if_the_process_stays_down() {
+    StoppedProcess::new(pace().connect).await.assert_refused(Protocol::Streams).await;
+}
+
+#[tokio::test]
+async fn heartbeats_do_not_wait_for_the_process() {
+    StoppedProcess::new(Duration::from_secs(3600)).await.assert_refused(Protocol::Beat).await;
+}
