@@ -202,6 +202,10 @@ async fn serve(
 ) {
     let Ok(remote) = stream.peer_addr() else { return };
     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+    let is_exiting = shared.is_exiting.subscribe();
+    if *is_exiting.borrow() {
+        return;
+    }
     let accept = Box::pin(shared.tls.accept(stream, remote));
     let mut secured = match timeout(shared.pace.connect, accept).await {
         Ok(Ok(secured)) => secured,
@@ -212,6 +216,7 @@ async fn serve(
             return tracing::debug!(%remote, "the handshake of an inbound peer connection timed out");
         }
     };
+    let _delays_exit = secured.protocol.carries_user_requests().then_some(is_exiting);
     let _share = match authenticated.pool(shared, &secured).require(secured.fingerprint, 1) {
         Ok(share) => share,
         Err(limit) => {

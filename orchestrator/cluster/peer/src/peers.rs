@@ -201,6 +201,8 @@ pub(crate) struct Shared {
     pub(crate) claim: watch::Sender<Claim>,
     /// Other addresses at which this machine's key was announced or reported.
     clone_hints: Mutex<BTreeSet<IpAddr>>,
+    /// Whether the process is about to exit. Each inbound connection that may carry a user's request holds a receiver.
+    pub(crate) is_exiting: watch::Sender<bool>,
     hello_tracker: Mutex<HelloTracker>,
     links: Mutex<Option<Links>>,
     address_book: Mutex<AddressBook>,
@@ -267,6 +269,7 @@ impl Peers {
             last_clone: watch::Sender::default(),
             claim: watch::Sender::new(Claim::Moved),
             clone_hints: Mutex::default(),
+            is_exiting: watch::Sender::new(false),
             hello_tracker: Mutex::default(),
             links: Mutex::new(Some(BTreeMap::new())),
             address_book: Mutex::new(AddressBook::new(me, (pace.retry_min, pace.retry_max))),
@@ -396,6 +399,14 @@ impl Peers {
         } else {
             connecting.await
         }
+    }
+
+    /// Prepares a restart: closes new connections before their handshake, so that their clients retry, and lets users'
+    /// requests finish. It waits a third of the time for which [`Self::open`] retries, because a followed log never ends.
+    pub async fn finish_user_requests(&self) {
+        self.shared.is_exiting.send_replace(true);
+        let limit = self.shared.pace.connect.checked_div(3).unwrap_or_default();
+        let _ = tokio::time::timeout(limit, self.shared.is_exiting.closed()).await;
     }
 
     /// Whether the machine with this key answers at this address.

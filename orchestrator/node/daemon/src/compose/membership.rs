@@ -231,8 +231,12 @@ pub(super) fn worker(
     });
     // `take` waits for a promotion to Raft member, which needs a restart.
     let membership = Arc::clone(&cluster.membership);
+    let peers = Arc::clone(&cluster.peers);
     podium_tasks::spawn(async move {
-        restart.send_replace(Some(membership.wait_for_promotion(members_rx).await))
+        let reason = membership.wait_for_promotion(members_rx).await;
+        // The Node has just become Ready, which is when its owner starts to use it.
+        peers.finish_user_requests().await;
+        restart.send_replace(Some(reason));
     });
     podium_tasks::spawn(follow_pod_cidr(
         name.to_owned(),

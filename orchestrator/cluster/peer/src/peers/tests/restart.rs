@@ -65,3 +65,40 @@ async fn a_users_request_fails_if_the_process_stays_down() {
 async fn heartbeats_do_not_wait_for_the_process() {
     StoppedProcess::new(Duration::from_secs(3600)).await.assert_refused(Protocol::Beat).await;
 }
+
+/// Returns a voter, and a machine that serves its sessions and has this connect timeout.
+async fn connected(connect: Duration) -> (Node, Node) {
+    let timeouts = PeerTimeouts { connect, ..pace() };
+    let machine = started_at(timeouts, "n2", TOKEN, (key(), Echo::default())).await;
+    let voter = node("n1").await;
+    voter.peers.try_address(machine.address());
+    voter.hears(&machine.key).await;
+    machine.echo.nodes.lock().expect("it").push(voter.key.public().to_vec());
+    (voter, machine)
+}
+
+#[tokio::test]
+async fn an_exiting_process_finishes_only_the_users_requests_that_it_has_accepted() {
+    let (voter, machine) = connected(Duration::from_secs(3600)).await;
+    let open = |protocol| voter.peers.open(machine.key.public(), protocol);
+    let _heartbeats = open(Protocol::Beat).await.expect("a session");
+    let mut request = open(Protocol::Streams).await.expect("a session");
+    let mut finishing = Box::pin(machine.peers.finish_user_requests());
+    assert!(futures::FutureExt::now_or_never(&mut finishing).is_none());
+    let Err(late) = open(Protocol::Image).await else { panic!("a new session was accepted") };
+    assert!(late.is_process_down(), "{late}");
+    frame::send(&mut request.stream, &"word", DEADLINE).await.expect("sent");
+    let echoed: String = frame::receive(&mut request.stream, 64, DEADLINE).await.expect("received");
+    assert_eq!(echoed, "word");
+    tokio::time::timeout(DEADLINE / 2, finishing).await.expect("only the request delays the exit");
+}
+
+#[tokio::test]
+async fn a_request_without_an_end_does_not_prevent_the_exit() {
+    let (voter, machine) = connected(Duration::from_secs(3)).await;
+    let opening = voter.peers.open(machine.key.public(), Protocol::Streams);
+    let _request = opening.await.expect("a session");
+    // The machine would end the silent session itself after the whole deadline.
+    let finishing = machine.peers.finish_user_requests();
+    tokio::time::timeout(DEADLINE / 2, finishing).await.expect("the wait is bounded");
+}
