@@ -254,7 +254,10 @@ async fn byte_limit_is_enforced_once_all_members_support_it() {
         transaction(vec![Guard::Absent(key.into()), Guard::Bytes(limit)], vec![put(key, value)])
     };
     let leader = cluster.leader().await;
-    eventually("the level", || leader.status().feature_level >= FeatureLevel::BYTE_LIMIT).await;
+    // A member drops the limit from its submissions until it has applied the new level itself.
+    for store in cluster.stores.values() {
+        eventually("the level", || store.status().feature_level >= FeatureLevel::BYTE_LIMIT).await;
+    }
     // Submit through a follower, to exercise the limit's wire and log encodings.
     let follower = cluster.follower().await;
     committed(follower.submit(limited("/a", "12345678", 10)).await.unwrap());
