@@ -47,6 +47,7 @@ pub mod maintenance;
 pub mod operator;
 mod peers;
 mod pinned_keys;
+mod reach;
 pub mod repair;
 mod store_transport;
 mod timeouts;
@@ -59,8 +60,9 @@ pub use identity::{IdentityError, NodeKey};
 pub use join_credential::{JoinCredential, JoinToken, JoiningMachine};
 pub use large_cluster::LargeCluster;
 pub use listen::bind;
-pub use peers::{Config, Peers, ReachError, Refusal, Services, StartError};
+pub use peers::{Config, Peers, Refusal, Services, StartError};
 pub use pinned_keys::PinnedKeys;
+pub use reach::ReachError;
 pub use timeouts::PeerTimeouts;
 pub use tls::{Protocol, Session};
 

@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use podium_bootstrap::{
     BootstrapState, Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse, MachineIdentity,
     MemberSet, PeerRequestError, ReceivedHello,
@@ -29,9 +28,10 @@ use crate::identity::NodeKey;
 use crate::join_credential::{JoinToken, JoiningMachine};
 use crate::large_cluster::LargeCluster;
 use crate::pinned_keys::PinnedKeys;
+use crate::reach::ReachError;
 use crate::store_transport::{self, Call, PeerTransport, TrafficClass};
 use crate::timeouts::PeerTimeouts;
-use crate::tls::{AuthenticatedStream, Protocol, Session, Tls};
+use crate::tls::{Protocol, Session, Tls};
 use crate::token_proof::{TokenKeys, VoterToken};
 use crate::warnings::RateLimitedWarnings;
 use crate::{discover, listen};
@@ -113,29 +113,6 @@ pub enum StartError {
     /// The random value that identifies this process start to peers could not be generated.
     #[error("cannot generate a random number")]
     Random(#[from] getrandom::Error),
-}
-
-/// The reason why no connection to a machine could be opened. Of several addresses, the last one to fail is reported.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum ReachError {
-    #[error("no address is known for the machine")]
-    NoAddress,
-    #[error("{0} does not answer")]
-    TimedOut(SocketAddr),
-    #[error("{address}: {source}")]
-    Connect { address: SocketAddr, source: Arc<io::Error> },
-    #[error("{address} is another machine ({found})")]
-    AnotherMachine { address: SocketAddr, found: Fingerprint },
-}
-
-impl ReachError {
-    /// Whether the machine runs, but its node process does not listen or has just exited.
-    fn is_process_down(&self) -> bool {
-        use io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
-
-        let Self::Connect { source, .. } = self else { return false };
-        matches!(source.kind(), ConnectionRefused | ConnectionReset | UnexpectedEof)
-    }
 }
 
 /// The status message (hello) that this machine currently sends to its peers.
@@ -367,27 +344,12 @@ impl Peers {
     /// Opens a session to the machine with this key. A user's request waits for a node process that is restarting, for
     /// as long as it would wait for a machine that does not answer.
     pub async fn open(&self, to: &[u8], protocol: Protocol) -> Result<Session, ReachError> {
-        let PeerTimeouts { connect, retry_min, .. } = self.shared.pace;
-        let started = tokio::time::Instant::now();
-        loop {
-            let error = match self.open_once(to, protocol).await {
-                Ok(session) => return Ok(session),
-                Err(error) => error,
-            };
-            let should_wait = protocol.carries_user_requests() && error.is_process_down();
-            if !should_wait || started.elapsed() >= connect {
-                return Err(error);
-            }
-            tokio::time::sleep(retry_min).await;
-        }
-    }
-
-    async fn open_once(&self, to: &[u8], protocol: Protocol) -> Result<Session, ReachError> {
         let key = Fingerprint::from_public_key(to);
         let mut addresses = self.shared.peer_addresses(&key);
         let fallback = self.fallback_addresses.lock_unpoisoned().get(&key).copied();
-        if let Some(address) = fallback {
-            addresses.push(SocketAddr::new(address, self.shared.port));
+        let fallback = fallback.map(|address| SocketAddr::new(address, self.shared.port));
+        if let Some(address) = fallback.filter(|address| !addresses.contains(address)) {
+            addresses.push(address);
         }
         let shared = Arc::clone(&self.shared);
         let to = to.to_vec();
@@ -616,43 +578,6 @@ impl Shared {
         self.hellos.send_if_modified(|hellos| {
             hello_tracker.record(hellos, (key, frame.hello, order), is_response, now)
         });
-    }
-
-    /// Dials all addresses concurrently and returns the first connection whose peer presents the expected key.
-    pub(crate) async fn reach(
-        &self,
-        key: &[u8],
-        addresses: &[SocketAddr],
-        protocol: Protocol,
-    ) -> Result<AuthenticatedStream, ReachError> {
-        let mut last_error = ReachError::NoAddress;
-        let mut attempts: FuturesUnordered<_> =
-            addresses.iter().map(|address| self.connect(key, *address, protocol)).collect();
-        while let Some(attempt) = attempts.next().await {
-            match attempt {
-                Ok(secured) => return Ok(secured),
-                Err(error) => last_error = error,
-            }
-        }
-        Err(last_error)
-    }
-
-    async fn connect(
-        &self,
-        key: &[u8],
-        address: SocketAddr,
-        protocol: Protocol,
-    ) -> Result<AuthenticatedStream, ReachError> {
-        let attempt =
-            tokio::time::timeout(self.pace.connect, self.tls.connect(address, protocol)).await;
-        let attempt = attempt.map_err(|_| ReachError::TimedOut(address))?;
-        let secured =
-            attempt.map_err(|error| ReachError::Connect { address, source: Arc::new(error) })?;
-        if secured.key != key {
-            self.address_book().record_key(address, secured.fingerprint, self.now());
-            return Err(ReachError::AnotherMachine { address, found: secured.fingerprint });
-        }
-        Ok(secured)
     }
 
     /// Returns the request queue for a member.

@@ -21,7 +21,8 @@ use tokio::task::{JoinSet, unconstrained};
 use tokio::time::timeout;
 
 use crate::frame::{self, FrameError};
-use crate::peers::{ReachError, Shared};
+use crate::peers::Shared;
+use crate::reach::ReachError;
 use crate::tls::{AuthenticatedStream, Protocol};
 
 /// Maximum frame size: an append with the largest transaction (8 MiB), plus headroom.

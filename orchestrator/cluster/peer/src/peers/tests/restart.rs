@@ -22,6 +22,14 @@ impl StoppedProcess {
         Self { voter, machine_key, port }
     }
 
+    /// Gives the voter a former address of the machine, which accepts connections and never answers.
+    async fn add_silent_address(&self) -> TcpListener {
+        let silent = TcpListener::bind("127.0.0.3:0").await.expect("a free port");
+        let address = silent.local_addr().expect("an address");
+        self.voter.peers.shared.learn(&[address], Some(self.machine_key.fingerprint()));
+        silent
+    }
+
     async fn assert_refused(&self, protocol: Protocol) {
         let opening = self.voter.peers.open(self.machine_key.public(), protocol);
         let opened = tokio::time::timeout(DEADLINE, opening).await.expect("in time");
@@ -32,7 +40,30 @@ impl StoppedProcess {
 
 #[tokio::test]
 async fn a_users_request_reaches_the_restarted_process() {
-    let StoppedProcess { voter, machine_key, port } = StoppedProcess::new(DEADLINE).await;
+    assert_reaches_after_restart(StoppedProcess::new(DEADLINE).await).await;
+}
+
+#[tokio::test]
+async fn a_silent_former_address_does_not_hide_the_restart() {
+    let stopped = StoppedProcess::new(Duration::from_secs(3600)).await;
+    let _silent = stopped.add_silent_address().await;
+    assert_reaches_after_restart(stopped).await;
+}
+
+#[tokio::test]
+async fn the_error_names_the_failure_at_each_address() {
+    let stopped = StoppedProcess::new(pace().connect).await;
+    let silent = stopped.add_silent_address().await;
+    let opened = stopped.voter.peers.open(stopped.machine_key.public(), Protocol::Streams).await;
+    let Err(error) = opened else { panic!("a session was opened") };
+    let former = silent.local_addr().expect("an address");
+    let current = stopped.port.local_addr().expect("an address");
+    let expected = format!("{former} does not answer; {current}: Connection refused");
+    assert!(error.to_string().starts_with(&expected), "{error}");
+}
+
+async fn assert_reaches_after_restart(stopped: StoppedProcess) {
+    let StoppedProcess { voter, machine_key, port } = stopped;
     let restarted = started("n2", TOKEN, machine_key.clone(), Echo::default()).await;
     restarted.echo.nodes.lock().expect("it").push(voter.key.public().to_vec());
     let mut opening = Box::pin(voter.peers.open(machine_key.public(), Protocol::Streams));
@@ -50,7 +81,8 @@ async fn a_users_request_reaches_the_restarted_process() {
         let mut server = TcpStream::connect(restarted.address()).await.expect("connected");
         let _ = copy_bidirectional(&mut client, &mut server).await;
     });
-    let mut session = opening.await.expect("a session");
+    let opened = tokio::time::timeout(DEADLINE, opening).await.expect("in time");
+    let mut session = opened.expect("a session");
     frame::send(&mut session.stream, &"word", DEADLINE).await.expect("sent");
     let echoed: String = frame::receive(&mut session.stream, 64, DEADLINE).await.expect("received");
     assert_eq!(echoed, "word");
