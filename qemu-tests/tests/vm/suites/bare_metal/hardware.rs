@@ -9,7 +9,7 @@ use podium_local_cluster::boot::OsImage;
 use podium_local_cluster::cluster::GATEWAY;
 use podium_local_cluster::vm::{Bus, VirtualHardware};
 use podium_local_cluster::{ClusterOptions, debian};
-use podium_qemu_tests::scenario::{Rig, blank, image, podium, project, refused};
+use podium_qemu_tests::scenario::{Rig, blank, image, podium, refused};
 use podium_switch::OutsidePort;
 
 use super::{Metal, to_ready};
@@ -75,7 +75,6 @@ fn media_install_it() -> anyhow::Result<()> {
         rig.wait_for_line(0, &["slots", "is in boot assessment"]).map(drop)
     })?;
     rig.wait_for_line(0, &["is blessed"])?;
-    rig.cluster.machine(0).screenshot(&project().join("docs/images/console.png"))?;
 
     rig.cluster.machine(0).cut_power()?;
     rig.cluster.machine(0).hardware.medium = None;
