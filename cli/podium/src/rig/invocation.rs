@@ -20,6 +20,27 @@ use super::options::Options;
 const RIG_FILE: &str = "rig-file";
 /// The empty file in a cluster's directory that keeps it offline.
 const OFFLINE: &str = "offline";
+/// The file in a cluster's directory that names the [`MACHINE_FLAGS`] typed at its last start. It has no values,
+/// because a config patch may have a password.
+const LAST_FLAGS: &str = "last-flags";
+/// The flags without which a cluster restarts with other machines or another network.
+const MACHINE_FLAGS: [&str; 15] = [
+    "nodes",
+    "memory",
+    "cpus",
+    "uefi",
+    "bios",
+    "image",
+    "machine-image",
+    "config-patch",
+    "mount",
+    "ca-certificates",
+    "forward",
+    "subnet",
+    "nat",
+    "ipv6",
+    "mtu",
+];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Flag {
@@ -41,6 +62,8 @@ pub(super) struct Resolved {
     pub(super) options: Options,
     /// What a kind config asks for in vain.
     pub(super) unused_settings: Vec<String>,
+    /// The flags of the cluster's last start, such as `--memory`, that no source repeats.
+    pub(super) dropped_flags: Vec<String>,
 }
 
 impl Flag {
@@ -127,7 +150,16 @@ impl Invocation {
             options = parse(&flags).context("the cluster stays offline until you pass --online")?;
         }
         options.file = path;
-        Ok(Resolved { options, unused_settings: content.unused_settings })
+        let dropped_flags = list_dropped(&Layout::new(dir, &options.name.name)?, &flags);
+        Ok(Resolved { options, unused_settings: content.unused_settings, dropped_flags })
+    }
+
+    /// Stores the names of the typed flags, so that the next start can warn of those that it lacks.
+    pub(super) fn record_flags(&self, layout: &Layout) -> anyhow::Result<()> {
+        let is_given = |name: &&str| self.given.iter().any(|flag| flag.name == *name);
+        let names: Vec<&str> = MACHINE_FLAGS.into_iter().filter(is_given).collect();
+        let path = layout.cluster().join(LAST_FLAGS);
+        fs::write(&path, names.join("\n")).with_context(|| path.display().to_string())
     }
 
     /// Returns the supervisor's arguments, in which `overrides` take the place of typed flags. It reads the rig file
@@ -136,6 +168,13 @@ impl Invocation {
         let flags = merge(overrides, self.given.clone());
         ["up".into()].into_iter().chain(flags.iter().map(Flag::to_word)).collect()
     }
+}
+
+fn list_dropped(layout: &Layout, flags: &[Flag]) -> Vec<String> {
+    // A new cluster has no such file, and a warning must not prevent a start.
+    let names = fs::read_to_string(layout.cluster().join(LAST_FLAGS)).unwrap_or_default();
+    let dropped = names.lines().filter(|name| flags.iter().all(|flag| flag.name != *name));
+    dropped.map(|name| format!("--{name}")).collect()
 }
 
 fn read_remembered(layout: &Layout) -> anyhow::Result<(Option<PathBuf>, RigFile)> {
@@ -237,6 +276,32 @@ mod tests {
             format!("{:#}", resolve(dir, "--name copy --no-file --dns ::1").unwrap_err())
                 .contains("pass --online")
         );
+        Ok(())
+    }
+
+    #[test]
+    fn a_restart_lists_the_machine_flags_that_no_source_repeats() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let (dir, file) = (directory.path(), directory.path().join("rig.yaml"));
+        let parse_line = |line: &str| {
+            let matches = describe_flags().get_matches_from(line.split_whitespace());
+            Invocation::from_arg_matches(&matches).unwrap()
+        };
+        let dropped = |line: &str| parse_line(line).resolve(dir).unwrap().dropped_flags;
+        assert!(dropped("--name shop").is_empty());
+
+        let layout = Layout::new(dir, "shop")?;
+        fs::create_dir_all(layout.cluster())?;
+        parse_line("--name shop --nodes 1 --memory 2G --uefi --wait").record_flags(&layout)?;
+        assert_eq!(dropped("--name shop"), ["--nodes", "--memory", "--uefi"]);
+        assert!(dropped("--name other").is_empty());
+        fs::write(&file, "{kind: Rig, name: shop, memory: 1G}")?;
+        assert_eq!(dropped(&format!("-f {} --nodes 2", file.display())), ["--uefi"]);
+
+        let command = describe_flags();
+        for name in MACHINE_FLAGS {
+            assert!(command.get_arguments().any(|it| it.get_long() == Some(name)), "{name}");
+        }
         Ok(())
     }
 

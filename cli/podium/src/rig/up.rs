@@ -50,7 +50,7 @@ struct Deployment {
 /// Boots a cluster, loads its images and applies its manifests. Ctrl-C during the boot takes everything down again.
 pub(crate) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     let began = Instant::now();
-    let Resolved { mut options, unused_settings } = invocation.resolve(dir)?;
+    let Resolved { mut options, unused_settings, dropped_flags } = invocation.resolve(dir)?;
     for setting in unused_settings {
         progress::note(format!("podium: warning: {setting}"));
     }
@@ -82,6 +82,12 @@ pub(crate) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
             left_off.join(", ")
         ));
     }
+    if !dropped_flags.is_empty() {
+        progress::note(format!(
+            "podium: warning: the last start had {}, and this one does not; a cluster remembers only its rig file (--file)",
+            dropped_flags.join(", ")
+        ));
+    }
     let started = start(
         dir,
         &layout,
@@ -89,6 +95,7 @@ pub(crate) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         options.file.as_deref(),
         options.network.offline,
     )?;
+    invocation.record_flags(&layout)?;
     let loaded = images.load(|| SecretsDir::for_local_cluster(&layout).api(dir));
     loaded.with_context(|| {
         format!("cluster {} is up, but loading its images failed", layout.name())
