@@ -206,7 +206,7 @@ impl Backups {
         Ok(root)
     }
 
-    /// Reads the config of each machine that responds. `podium backup contents` names the others.
+    /// Reads the config of each machine that responds. The rehearsal finds the others.
     async fn read_machine_configs(&self, view: &View) -> Records {
         let prefix = ObjectKey::prefix(&resources::MACHINES, None);
         let names: Vec<String> = view

@@ -1,4 +1,4 @@
-//! The volumes of which a backup has no data, or only older data. Does no I/O.
+//! The volumes and machine configs of which a backup has no data, or only older data. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,7 +10,7 @@ use podium_types::{ObjectKey, table, trash};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::format::{BackupManifest, Records};
+use crate::format::{BackupManifest, MACHINE_CONFIGS, Records};
 
 /// A volume that could not be read.
 #[derive(Debug, PartialEq, Eq)]
@@ -129,6 +129,32 @@ impl Claims {
     }
 }
 
+/// The machines of a backup's state.
+#[derive(Debug, Default)]
+pub struct Machines {
+    names: BTreeSet<String>,
+    with_config: BTreeSet<String>,
+}
+
+impl Machines {
+    pub fn add(&mut self, records: &Records) {
+        let prefix = ObjectKey::prefix(&resources::MACHINES, None);
+        for (key, _) in records {
+            if let Some(name) = key.strip_prefix(MACHINE_CONFIGS) {
+                self.with_config.insert(name.to_owned());
+            } else if key.starts_with(&prefix) {
+                self.names.extend(ObjectKey::parse(key).map(|key| key.name));
+            }
+        }
+    }
+
+    /// Lists the machines that did not respond to the backup, or all of them if its release saved no configs.
+    #[must_use]
+    pub fn list_without_config(&self) -> Vec<&str> {
+        self.names.difference(&self.with_config).map(String::as_str).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -158,6 +184,22 @@ mod tests {
         assert_eq!(claims.list_on(OtherStorage::Directory), ["shop/a", "shop/b"]);
         assert_eq!(claims.list_on(OtherStorage::External), ["shop/c", "shop/d"]);
         assert_eq!(claims.list_excluded(&BackupManifest::default()), ["shop/f"]);
+    }
+
+    #[test]
+    fn a_machine_is_listed_unless_some_batch_has_its_config() {
+        let batch = |keys: &[&str]| -> Records {
+            keys.iter().map(|key| ((*key).to_owned(), "{}".into())).collect()
+        };
+        let mut machines = Machines::default();
+        machines.add(&batch(&[
+            "/registry/podium.dev/machineconfigpatches/_/dns",
+            "/registry/podium.dev/machines/_/n1",
+            "/registry/podium.dev/machines/_/n2",
+        ]));
+        assert_eq!(machines.list_without_config(), ["n1", "n2"]);
+        machines.add(&batch(&["/store/machine-configs/n1"]));
+        assert_eq!(machines.list_without_config(), ["n2"]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 
 use crate::error::{BackupError, ignore_damage};
 use crate::format::{BackupManifest, Layout, Volume};
-use crate::gaps::Claims;
+use crate::gaps::{Claims, Machines};
 use crate::packed::catalog::Catalog;
 use crate::packed::page::{Group, Page};
 use crate::packed::{self, PackId};
@@ -23,6 +23,7 @@ pub struct VerifyReport {
     /// Volume bytes, excluding all-zero chunks.
     pub bytes: u64,
     pub claims: Claims,
+    pub machines: Machines,
     /// The first error of each damaged volume, by handle. The state has an empty handle.
     pub damage: BTreeMap<String, BackupError>,
     damaged_packs: BTreeSet<PackId>,
@@ -156,6 +157,7 @@ impl Reader<'_> {
         let mut state = self.state(root);
         while let Some(records) = state.try_next().await? {
             report.claims.add(&records);
+            report.machines.add(&records);
             for (key, value) in records {
                 if key.starts_with("/registry/")
                     && serde_json::from_slice::<IgnoredAny>(&value).is_err()

@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario, refused};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     (
@@ -63,6 +63,7 @@ fn a_backup_has_a_volume_in_use_and_shows_no_secret(rig: &mut Rig) -> anyhow::Re
         saved["volumes"].as_array().is_some_and(|all| all.iter().any(|it| it["handle"] == handle)),
         "{saved}"
     );
+    ensure!(saved["machinesWithoutConfig"] == json!([]), "{saved}");
     let bytes = std::fs::read(&file)?;
     for word in ["swordfish", "PRIVATE KEY", "backed-up"] {
         ensure!(!bytes.windows(word.len()).any(|it| it == word.as_bytes()), "{word} can be read");

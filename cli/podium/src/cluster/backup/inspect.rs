@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{bail, ensure};
 use clap::Args;
 use podium_backup::format::{BackupManifest, Provenance};
-use podium_backup::gaps::{self, Claims, Gap, OtherStorage};
+use podium_backup::gaps::{self, Claims, Gap, Machines, OtherStorage};
 use podium_backup::protection::{self, Protection, list_roots};
 use podium_backup::{BackupError, Reader, delete_backup, series};
 use podium_client::exit::ExitReason;
@@ -29,6 +29,7 @@ pub(crate) struct DeleteArgs {
 pub(super) struct Checked {
     root: BackupManifest,
     claims: Claims,
+    machines: Machines,
 }
 
 /// Fails if the backup is damaged. In a `bucket`, the damage is marked, so that no later backup shares it.
@@ -43,7 +44,7 @@ pub(super) fn check(
     let report =
         progress::during("checking the backup", || runtime.block_on(reader.verify(&root, 0)))?;
     if report.damage.is_empty() {
-        return Ok(Checked { root, claims: report.claims });
+        return Ok(Checked { root, claims: report.claims, machines: report.machines });
     }
     let mut lines = vec![format!(
         "the backup {} is damaged:\n  {}",
@@ -74,7 +75,13 @@ impl Checked {
     pub(super) fn print(&self) -> anyhow::Result<()> {
         let gaps = gaps::list(&self.root);
         let (mut object, summary) = describe(&self.root);
-        let omissions = describe_omissions(&self.root, &self.claims, &mut object);
+        let mut omissions = describe_omissions(&self.root, &self.claims, &mut object);
+        let without_config = self.machines.list_without_config();
+        object["machinesWithoutConfig"] = json!(without_config);
+        if !without_config.is_empty() {
+            omissions.push_str("\nThe configs of these machines are not included: ");
+            omissions.push_str(&without_config.join(", "));
+        }
         let verdict = if gaps.is_empty() { "it can be restored" } else { "it is incomplete" };
         output::print_result(&object, format!("{summary}; {verdict}{omissions}"))?;
         if gaps.is_empty() {

@@ -225,10 +225,12 @@ fn backup_is_cancelled_retakes_a_lost_snapshot_and_names_stale_volumes() -> anyh
     refused(fixture.run("restore", &["pvc/wal", "--as", "copy", "--yes"]), stale)?;
     let file = format!("{}.backup", fixture.key);
     std::fs::write(&file, "complete")?;
-    refused(
-        fixture.rig.podium(&["backup", "save", &file, "--key", &fixture.key]),
-        "default/wal is missing",
-    )?;
+    let save = fixture.rig.podium_arguments(&["backup", "save", &file, "--key", &fixture.key]);
+    let saved = Command::new(std::env::var("PODIUM")?).args(save).output()?;
+    ensure!(!saved.status.success(), "{saved:?}");
+    let (summary, error) = (String::from_utf8(saved.stdout)?, String::from_utf8(saved.stderr)?);
+    ensure!(error.contains("default/wal is missing"), "{error}");
+    ensure!(summary.ends_with("The configs of these machines are not included: n2\n"), "{summary}");
     ensure!(std::fs::read(&file)? == b"complete", "an incomplete backup has replaced the file");
 
     fixture.rig.cluster.machine(1).power_on()?;
