@@ -17,9 +17,9 @@ STAGES = .podium/stages
 SUITES = (binary(=vm) & test(/^suites::/))
 END_TO_END = (binary(=vm) - $(SUITES))
 LONG = test(/(^|::)long::/)
-PLANTED = (binary(planted) + test(planted::))
-SLOW = (binary_id(podium-sim::planted) + binary_id(podium-image::reproducible))
-UNIT = not ($(END_TO_END) + $(SUITES) + $(LONG) + $(SLOW) + binary_id(podium-disks::mirror))
+PLANTED = binary_id(podium-sim::planted)
+REPRODUCIBLE = binary_id(podium-image::reproducible)
+UNIT = not ($(END_TO_END) + $(SUITES) + $(LONG) + $(PLANTED) + $(REPRODUCIBLE) + binary_id(podium-disks::mirror))
 NATIVE = ($(END_TO_END) & test(native::) - $(LONG))
 QEMU = ($(END_TO_END) - test(native::) - $(LONG))
 SMOKE = ($(QEMU) & test(/^smoke::/))
@@ -178,7 +178,7 @@ test-full test-release: test-deps xtask
 part-unit: lint unit sim-sample
 
 part-build: test-build image site
-	$(NEXTEST) -E '$(SLOW) - $(PLANTED)'
+	$(NEXTEST) -E '$(REPRODUCIBLE)'
 	$(EXPORT_SCHEMAS)
 	@cmp .podium/kubernetes.json $(SCHEMAS) || { echo "Run make update-schemas." >&2; exit 1; }
 
@@ -216,9 +216,9 @@ sim-all: simulator
 loss-all: simulator
 	$(RELEASE)/podium-sim loss --seeds $(LOSSES) --fresh $(FRESH)
 
-# Checks that the tests detect every injected bug.
-part-planted: test-build
-	$(NEXTEST) -E '$(PLANTED)' $(ONLY)
+# Checks that the simulator detects every injected bug. Without optimisation, the search for a seed can outlast a test's time limit.
+part-planted: xtask
+	cargo nextest run --release --locked --no-fail-fast -p podium-sim --test planted $(ONLY)
 
 part-long-boot: test-build image
 	$(call e2e,$(END_TO_END) & $(LONG) & $(BOOT))
@@ -247,7 +247,7 @@ part-long-other: test-build image
 	$(call e2e,$(END_TO_END) & $(LONG) - ($(BOOT) + $(INSTALL) + $(FAULTS) + $(MIRROR) + $(RECOVERY) + $(REMEDIES)))
 
 part-long-unit: test-build image
-	$(call e2e,$(LONG) - $(END_TO_END) - $(PLANTED) - package(podium-differential))
+	$(call e2e,$(LONG) - $(END_TO_END) - package(podium-differential))
 
 # The traffic tests in QEMU cover the image's kernel and WireGuard.
 part-long-traffic: test-build image

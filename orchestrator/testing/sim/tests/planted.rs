@@ -92,15 +92,14 @@ macro_rules! planted {
             found(stringify!($name), Scenario::$story, $seed, $fits);
         })*
 
-        pub(crate) const TESTED: &[&str] = &[$(stringify!($name)),*];
+        const TESTED: &[&str] = &[$(stringify!($name)),*];
     };
 }
 
 #[test]
 fn every_planted_bug_has_a_test() {
-    let tested = [TESTED, long::TESTED].concat();
     let mut untested = PlantedBugs::names();
-    untested.retain(|name| !tested.contains(&name.as_str()));
+    untested.retain(|name| !TESTED.contains(&name.as_str()));
     assert!(untested.is_empty(), "{untested:?}");
 }
 
@@ -148,7 +147,7 @@ planted! {
     exceed_surge: Orchestrator 1, rule("its Deployment has");
     adopt_foreign_pod: Orchestrator 2, rule(" was taken from ");
     forget_terminating_pods: Orchestrator 2, rule("m of CPU and its");
-    keep_unfit_announcer: Orchestrator 10, |violation| {
+    keep_unfit_announcer: Orchestrator 2, |violation| {
         matches!(violation, Violation::Stuck(what) if what.contains(", and fit are "))
     };
     first_table_speaks_for_all: Orchestrator 1, rule(" sends it connections by ");
@@ -162,12 +161,12 @@ planted! {
     offer_released_volume: Claims 1, rule(" and is given to another");
     detach_while_in_use: Claims 1, rule(" has it open");
     drop_claim_in_use: Claims 1, rule(" is gone while ");
-    erase_with_deleted_volume: Claims 12, rule(" are erased, and it is there");
+    erase_with_deleted_volume: Claims 1, rule(" are erased, and it is there");
     keep_what_was_lent: Tenants 1, rule(" does not have its share");
     shrink_at_once: Tenants 1, rule("the autoscaler flaps");
     release_unseen: Forming 1, rule(" had accepted ");
     // An unsynced acceptance is retracted, or leaves the disk unreadable.
-    accept_unsynced: Forming 1, |violation| {
+    accept_unsynced: Forming 2, |violation| {
         rule(" had accepted ")(violation)
             || rule(" belonged to cluster ")(violation)
             || rule("STATE has a store")(violation)
@@ -182,35 +181,27 @@ planted! {
             || matches!(violation, Violation::Stuck(what) if what.contains("is half done"))
     };
     boot_while_blocked: Upgrade 1, rule(" may not leave it");
-}
-
-/// Bugs that take too long to find in CI.
-mod long {
-    use super::*;
-
-    planted! {
-        // Entries after the torn record are lost, and members with such a log never recover.
-        torn_tail_kept: Store 7, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
-        update_ignores_resource_version: Orchestrator 1, |violation| {
-            rule("an update was lost")(violation)
-                || rule("was marked for deletion and is no more")(violation)
-                || rule("went back")(violation)
-                // Lost updates can give two specs the same generation.
-                || rule("its spec changed and its generation ")(violation)
-        };
-        ignore_divergence: RolledBack 1, |violation| matches!(violation, Violation::Rule(_) | Violation::Stuck(_));
-        replace_who_reboots: Voters 4, rule(" lost its vote by a reboot");
-        // An existing voter that becomes ineligible is not demoted.
-        let_anybody_vote: Voters 7, |violation| {
-            rule(" got a vote and may have none")(violation)
-                || matches!(violation, Violation::Stuck(what) if what.contains("is away, or may not"))
-        };
-        take_two_voters: Upgrade 4, rule(" told to go down");
-        go_on_after_fallback: Upgrade 2, |violation| {
-            rule(" a version that serves nowhere")(violation)
-                || matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"))
-        };
-        leave_cordoned: Upgrade 1, |violation| matches!(violation, Violation::Stuck(what) if what.contains(" is cordoned"));
-        forget_what_was_before: Upgrade 6, |violation| matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"));
-    }
+    // Entries after the torn record are lost, and members with such a log never recover.
+    torn_tail_kept: Store 7, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
+    update_ignores_resource_version: Orchestrator 1, |violation| {
+        rule("an update was lost")(violation)
+            || rule("was marked for deletion and is no more")(violation)
+            || rule("went back")(violation)
+            // Lost updates can give two specs the same generation.
+            || rule("its spec changed and its generation ")(violation)
+    };
+    ignore_divergence: RolledBack 7, |violation| matches!(violation, Violation::Rule(_) | Violation::Stuck(_));
+    replace_who_reboots: Voters 4, rule(" lost its vote by a reboot");
+    // An existing voter that becomes ineligible is not demoted.
+    let_anybody_vote: Voters 7, |violation| {
+        rule(" got a vote and may have none")(violation)
+            || matches!(violation, Violation::Stuck(what) if what.contains("is away, or may not"))
+    };
+    take_two_voters: Upgrade 4, rule(" told to go down");
+    go_on_after_fallback: Upgrade 2, |violation| {
+        rule(" a version that serves nowhere")(violation)
+            || matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"))
+    };
+    leave_cordoned: Upgrade 1, |violation| matches!(violation, Violation::Stuck(what) if what.contains(" is cordoned"));
+    forget_what_was_before: Upgrade 2, |violation| matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"));
 }
