@@ -69,11 +69,15 @@ impl WatchCache {
         let gone = present.range("").filter(|record| !kept.contains(&record.key));
         let mut changes: Vec<CacheChange> =
             gone.map(|record| CacheChange::Delete(Arc::clone(&record.key))).collect();
+        // A voter that begins to serve workers trims the latest version of an object, so an unchanged value may have a
+        // later revision than in the cache. At the cache's own revision, `apply` would reject that as a change.
+        let has_advanced = revision > present.revision();
         // Compare values too: one voter may send a trimmed object, with the revision at which it saw the change, and
         // another the full object.
         let new = records.into_iter().filter(|record| {
             present.get(&record.key).is_none_or(|known| {
-                known.mod_revision < record.mod_revision || known.value != record.value
+                let is_rewritten = has_advanced && known.mod_revision < record.mod_revision;
+                is_rewritten || known.value != record.value
             })
         });
         changes.extend(new.map(|record| CacheChange::Put(Arc::new(record))));
@@ -227,6 +231,17 @@ mod tests {
         let whole = Record { value: Bytes::from("all of b"), ..record("b", 5) };
         mirror.reset(Revision(10), vec![same, whole]);
         assert_eq!(seen(&mut watch), [(EventKind::Put, "b".to_owned())]);
+    }
+
+    #[test]
+    fn relist_of_an_idle_cluster_is_accepted_although_an_object_was_trimmed_later() {
+        let mirror = mirror();
+        mirror.reset(Revision(9), vec![record("a", 5)]);
+        let mut watch = mirror.watch("", Revision(9)).expect("a watch");
+        let trimmed_later = Record { mod_revision: Revision(8), ..record("a", 5) };
+        assert!(mirror.reset(Revision(9), vec![trimmed_later]));
+        assert!(seen(&mut watch).is_empty());
+        assert!(!mirror.reset(Revision(9), vec![record("a", 8)]), "the value differs");
     }
 
     #[test]
