@@ -393,7 +393,7 @@ machine:
   hostname: n2
   network: {dhcp: null, address: 10.77.0.11/24, gateway: 10.77.0.1, nameservers: [10.77.0.1]}
 ";
-    let options = ClusterOptions { expect: Some(1), ..native_options("static-clone", 3)? };
+    let options = native_options("static-clone", 3)?.with_workers(2);
     let rig = &mut Rig::boot(&options)?;
     let patch = rig.cluster.layout().cluster().join("patch.yaml");
     fs::write(&patch, STATIC)?;
