@@ -23,8 +23,9 @@ const OFFLINE: &str = "offline";
 /// The file in a cluster's directory that names the [`MACHINE_FLAGS`] typed at its last start. It has no values,
 /// because a config patch may have a password.
 const LAST_FLAGS: &str = "last-flags";
-/// The flags without which a cluster restarts with other machines or another network.
-const MACHINE_FLAGS: [&str; 15] = [
+/// The flags without which a cluster restarts with other machines or another network. `--disk`, `--random-disk` and
+/// `--clock` are meant for one start.
+const MACHINE_FLAGS: [&str; 25] = [
     "nodes",
     "memory",
     "cpus",
@@ -40,6 +41,16 @@ const MACHINE_FLAGS: [&str; 15] = [
     "nat",
     "ipv6",
     "mtu",
+    "dns",
+    "no-serial",
+    "nics",
+    "connected-nic",
+    "management-nic",
+    "forward-delay",
+    "disk-bus",
+    "sector-size",
+    "disk-iops",
+    "guest-agent",
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -302,6 +313,11 @@ mod tests {
         for name in MACHINE_FLAGS {
             assert!(command.get_arguments().any(|it| it.get_long() == Some(name)), "{name}");
         }
+        let heading = Some(crate::rig::hardware::HEADING);
+        let hardware = command.get_arguments().filter(|it| it.get_help_heading() == heading);
+        let mut others: Vec<&str> = hardware.filter_map(Arg::get_long).collect();
+        others.retain(|name| !MACHINE_FLAGS.contains(name));
+        assert_eq!(others, ["random-disk", "clock"]);
         Ok(())
     }
 

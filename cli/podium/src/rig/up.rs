@@ -95,7 +95,9 @@ pub(crate) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         options.file.as_deref(),
         options.network.offline,
     )?;
-    invocation.record_flags(&layout)?;
+    if let Err(error) = invocation.record_flags(&layout) {
+        progress::note(format!("podium: warning: cannot record this start's flags: {error:#}"));
+    }
     let loaded = images.load(|| SecretsDir::for_local_cluster(&layout).api(dir));
     loaded.with_context(|| {
         format!("cluster {} is up, but loading its images failed", layout.name())
